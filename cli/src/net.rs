@@ -1,6 +1,7 @@
 //! `skep net`: inspects the node's datapath.
 
 mod bugreport;
+mod capture;
 mod cluster;
 mod events;
 mod explain;
@@ -53,6 +54,7 @@ Examples:
   skep net lag                                each node's delay from a commit to its kernel
   skep net flows --verdict refused,dropped    stream failed connections
   skep net flows --cluster --service default/web
+  skep net capture --service default/web --file web.pcapng
   skep net endpoint get 10.42.0.7
   skep net ipcache get 10.42.1.7              which node has an address
   skep net route list
@@ -150,6 +152,9 @@ enum Noun {
     Ct(Lookup),
     /// Stream connections, refusals and drops until interrupted.
     Flows(FlowsArgs),
+    /// Capture the packets of a pod, a Service or an address on this node as pcapng, before and
+    /// after translation. Each packet's comment has the program's verdict.
+    Capture(capture::CaptureArgs),
     /// Drops: the number of dropped packets and connections, by reason.
     Drops,
     /// Trace a simulated connection through the datapath, without side effects, and show each
@@ -392,6 +397,7 @@ async fn show(source: &mut Source, out: &Printer, noun: &Noun, kubeconfig: Optio
             print_found(out, "ct", target, &found, policy::flows)
         }
         Noun::Flows(flows) => flows::follow(source.watch_flows(out.flows(&flows.verdict)).await?, out).await,
+        Noun::Capture(args) => capture::run(source, out.filter(), args).await,
         Noun::Drops => out.rows(&read::drops(source.status().await?), policy::drops),
         Noun::Explain(connection) if connection.live => live::follow(source, connection, out, kubeconfig).await,
         Noun::Explain(question) => {

@@ -345,6 +345,9 @@ pub(crate) struct Node {
     /// socket (in system calls) or packet (outside the pod, as service meshes need).
     #[arg(long, default_value_t = skep_noded::ServiceTranslation::Socket, value_name = "MODE")]
     service_translation: skep_noded::ServiceTranslation,
+    /// Give new pods netkit interfaces instead of veths, if the kernel has them.
+    #[arg(long)]
+    netkit: bool,
     /// A prefix outside the cluster that can route to pod addresses. Packets to it are not
     /// masqueraded. May be repeated.
     #[arg(long, value_name = "CIDR")]
@@ -544,6 +547,7 @@ impl Node {
             routing: self.routing,
             xdp: self.xdp,
             service_translation: self.service_translation,
+            netkit: self.netkit,
             masquerade_except: self.masquerade_except.clone(),
             teardown: !keep,
             shutdown_stages: self.kubelet.shutdown_stages()?,

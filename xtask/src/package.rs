@@ -88,6 +88,11 @@ pub(crate) fn write_checksums(out: &Path, names: &[String]) -> Result<()> {
 fn write_image(packers: &[Packer], out: &Path) -> Result<String> {
     let layer = |packer: &Packer| {
         let mut entries = image::program(&packer.skep(), "bin/skep", 0o755)?;
+        // For the pods of `skep bench cluster`.
+        let lab = packer.skep().with_file_name(LAB);
+        if lab.exists() {
+            entries.push(Entry::copy(&lab, &format!("bin/{LAB}"), 0o755)?);
+        }
         let ca_bundle = "etc/ssl/certs/ca-certificates.crt";
         entries.push(Entry::copy(&Path::new("/").join(ca_bundle), ca_bundle, 0o644)?);
         Layer::new(entries)

@@ -27,6 +27,11 @@ pub struct Args {
 pub enum Verb {
     #[allow(missing_docs, reason = "the help text is that of its arguments")]
     Dispatch(Dispatch),
+    #[allow(missing_docs, reason = "the help text is that of its arguments")]
+    Cluster(Cluster),
+    /// The processes in the pods of `skep bench cluster`.
+    #[command(subcommand, hide = true)]
+    Pod(Pod),
     /// Compare two benchmark runs. A difference is significant if it exceeds the confidence
     /// intervals and the machine's noise.
     #[command(after_help = "Example: skep bench compare before/results.json after/results.json")]
@@ -56,6 +61,18 @@ pub enum Verb {
         /// How much of the results to print.
         #[arg(short, long, value_enum, default_value_t = Detail::Table)]
         output: Detail,
+    },
+}
+
+/// The process of a pod.
+#[derive(Subcommand)]
+pub enum Pod {
+    /// Answer the client.
+    Serve,
+    /// Measure, and print the results.
+    Measure {
+        /// The targets and settings, as JSON.
+        job: String,
     },
 }
 
@@ -108,6 +125,9 @@ pub struct Dispatch {
     /// Traffic paths to measure [default: all].
     #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,…")]
     pub paths: Vec<Path>,
+    /// New connections per second in the open loop.
+    #[arg(long, default_value_t = 1_000, value_name = "N", value_parser = clap::value_parser!(u32).range(10..=100_000))]
+    pub rate: u32,
     /// Use fewer sizes, metrics and rounds.
     #[arg(long)]
     pub quick: bool,
@@ -126,6 +146,61 @@ pub struct Dispatch {
     pub skep: Option<PathBuf>,
     /// The directory for results.json and the report.
     #[arg(long, default_value = "dispatch", value_name = "DIR")]
+    pub out: PathBuf,
+    /// How much of the results to print.
+    #[arg(short, long, value_enum, default_value_t = Detail::Table)]
+    pub output: Detail,
+}
+
+/// Benchmark the Services of any Kubernetes cluster, whatever implements them.
+///
+/// Measures latency, rates, throughput, the time until a change takes effect, and failures during a
+/// rollout. It asks before it creates a namespace with pods and Services, and deletes it at the end.
+/// The pods need IPv4, and access to the API server.
+#[derive(clap::Args)]
+#[command(after_help = "\
+Examples:
+  skep bench cluster --kubeconfig a.yaml --image registry.example.com/skep:0.3.0 --out a
+  skep bench cluster --kubeconfig b.yaml --image registry.example.com/skep:0.3.0 --out b
+  skep bench compare a b --all")]
+pub struct Cluster {
+    /// The cluster's kubeconfig [default: the one that kubectl uses].
+    #[arg(long, value_name = "FILE")]
+    pub kubeconfig: Option<PathBuf>,
+    /// The context in the kubeconfig [default: its current one].
+    #[arg(long, value_name = "NAME")]
+    pub context: Option<String>,
+    /// Skep's image of this version, where the nodes can pull it.
+    #[arg(long, required_unless_present = "cleanup")]
+    pub image: Option<String>,
+    /// Numbers of Services to add to the cluster, one measurement for each.
+    #[arg(long, value_delimiter = ',', value_name = "N,…", default_value = "0,1000",
+        value_parser = clap::value_parser!(u32).range(..=100_000))]
+    pub services: Vec<u32>,
+    /// Endpoints of each of these Services.
+    #[arg(long, default_value_t = 4, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub endpoints: u32,
+    /// The client's node, and another one [default: the first two that are Ready and have no
+    /// taints].
+    #[arg(long, value_delimiter = ',', value_name = "NAME,NAME")]
+    pub nodes: Vec<String>,
+    /// Samples of each measurement. A comparison needs at least 4.
+    #[arg(long, default_value_t = 11, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub rounds: u32,
+    /// New connections per second in the open loop.
+    #[arg(long, default_value_t = 1_000, value_name = "N", value_parser = clap::value_parser!(u32).range(10..=100_000))]
+    pub rate: u32,
+    /// Seconds to wait for the servers, for each measurement, and for the namespace's removal.
+    #[arg(long, default_value_t = 900, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    pub timeout: u64,
+    /// Do not prompt for confirmation.
+    #[arg(long)]
+    pub yes: bool,
+    /// Only delete the namespaces of runs that were killed.
+    #[arg(long, conflicts_with = "image")]
+    pub cleanup: bool,
+    /// The directory for results.json and the report.
+    #[arg(long, default_value = "cluster", value_name = "DIR")]
     pub out: PathBuf,
     /// How much of the results to print.
     #[arg(short, long, value_enum, default_value_t = Detail::Table)]

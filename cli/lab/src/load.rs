@@ -1,7 +1,7 @@
 //! The servers, and the clients that measure them.
 
 use std::io::{self, Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, Shutdown, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -13,6 +13,7 @@ use nix::libc::linger;
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::sys::socket::{Backlog, listen, setsockopt, sockopt::Linger};
 use nix::unistd::Pid;
+use skep_benchmark::Unit;
 use skep_guard::Netns;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::oneshot;
@@ -25,13 +26,60 @@ const HTTP_RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 const CLOSE: &[u8] = b"Connection: close";
 /// The first byte of a datagram that gets no reply.
 const DISCARD: u8 = b'd';
+/// The first byte of a connection whose data gets no reply.
+const SINK: u8 = b's';
+/// The request for the port at which the server was reached.
+const WHICH_PORT: u8 = b'p';
+/// Bytes that a stream writes and reads at once.
+const BLOCK: usize = 128 << 10;
 /// Clients that connect at once.
 const CLIENTS: usize = 8;
 /// Timeout after which a packet counts as lost.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// TCP and UDP servers on the ports of a target's endpoints. They run on the machine's last CPU,
-/// and end on drop.
+/// A metric, and a sample of it.
+pub(crate) type Figure = (&'static str, Unit, f64);
+
+/// Where clients and servers run.
+pub(crate) trait Host: Sync {
+    /// Whether they may choose their CPU.
+    const PINS: bool;
+
+    /// Runs code with the host's network.
+    fn enter<T: Send>(&self, f: impl FnOnce() -> T + Send) -> Result<T>;
+
+    /// A command that runs there.
+    fn command(&self, program: &str) -> Result<Command>;
+}
+
+impl Host for Netns {
+    const PINS: bool = true;
+
+    fn enter<T: Send>(&self, f: impl FnOnce() -> T + Send) -> Result<T> {
+        Netns::enter(self, f)
+    }
+
+    fn command(&self, program: &str) -> Result<Command> {
+        Netns::command(self, program)
+    }
+}
+
+/// The pod of this process. It shares the node's CPUs with unknown workloads.
+pub(crate) struct OwnHost;
+
+impl Host for OwnHost {
+    const PINS: bool = false;
+
+    fn enter<T: Send>(&self, f: impl FnOnce() -> T + Send) -> Result<T> {
+        Ok(f())
+    }
+
+    fn command(&self, program: &str) -> Result<Command> {
+        Ok(Command::new(program))
+    }
+}
+
+/// TCP and UDP servers on the ports of a target's endpoints. They end on drop.
 pub(crate) struct Server {
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -39,7 +87,7 @@ pub(crate) struct Server {
 
 impl Server {
     /// Starts them in a pod.
-    pub(crate) fn start(pod: &Netns, ports: u16) -> Result<Self> {
+    pub(crate) fn start<H: Host>(pod: &H, ports: u16) -> Result<Self> {
         let bind = || -> io::Result<Vec<_>> {
             let bind = |port| {
                 let any = (Ipv4Addr::UNSPECIFIED, port);
@@ -65,7 +113,7 @@ impl Server {
             io::Result::Ok(())
         };
         let thread = thread::spawn(move || {
-            pin(thread::available_parallelism().map_or(1, usize::from) - 1);
+            pin::<H>(std::env::var("SRV").map_or(0, |it| it.parse().unwrap()));
             if let Err(error) = runtime.block_on(serve) {
                 eprintln!("a server ended: {error}");
             }
@@ -106,6 +154,12 @@ async fn answer(mut stream: tokio::net::TcpStream) -> io::Result<()> {
                     return Ok(());
                 }
             }
+            _ if buffer[0] == SINK => {
+                let mut block = vec![0; BLOCK];
+                while stream.read(&mut block).await? > 0 {}
+                return Ok(());
+            }
+            _ if buffer[0] == WHICH_PORT => stream.write_u16(stream.local_addr()?.port()).await?,
             len => stream.write_all(&buffer[..len]).await?,
         }
     }
@@ -129,7 +183,12 @@ pub(crate) enum Load {
     Connect,
     /// Connect, one byte there and back, close.
     NewConnections,
-    /// The same by several clients at once.
+    /// The same at a fixed rate per second, each timed from when it was due. A stall thus counts for
+    /// all requests that it delays, and is not hidden by coordinated omission.
+    OpenLoop(u32),
+    /// Bulk data on a connection.
+    Stream,
+    /// New connections by several clients at once.
     ManyClients,
     /// One byte there and back on a connection.
     Requests,
@@ -149,6 +208,7 @@ pub(crate) enum Load {
 pub(crate) struct Seen {
     /// Microseconds of each operation, sorted. Empty if operations were only counted.
     pub(crate) times_us: Vec<f64>,
+    /// Operations, or the bytes of a stream.
     pub(crate) count: u64,
     pub(crate) took: Duration,
 }
@@ -166,7 +226,7 @@ impl Seen {
 }
 
 /// Whether a target answers.
-pub(crate) fn answers(client: &Netns, target: SocketAddrV4, udp: bool) -> Result<()> {
+pub(crate) fn answers(client: &impl Host, target: SocketAddrV4, udp: bool) -> Result<()> {
     let ask = || -> io::Result<()> {
         if udp {
             return ask(&socket(target)?);
@@ -176,6 +236,15 @@ pub(crate) fn answers(client: &Netns, target: SocketAddrV4, udp: bool) -> Result
         exchange(&mut stream)
     };
     client.enter(ask)?.with_context(|| format!("{target} does not answer"))
+}
+
+/// The port of the endpoint that answers a new connection.
+pub(crate) fn answering_port(target: SocketAddrV4, timeout: Duration) -> io::Result<u16> {
+    let (mut stream, mut port) = (TcpStream::connect_timeout(&target.into(), timeout)?, [0; 2]);
+    reset_on_close(&stream)?;
+    stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    stream.write_all(&[WHICH_PORT])?;
+    stream.read_exact(&mut port).map(|()| u16::from_be_bytes(port))
 }
 
 /// Whether a UDP target answers in the given time. It is asked every millisecond, each time from
@@ -199,17 +268,38 @@ pub(crate) fn answers_within(client: &Netns, target: SocketAddrV4, time: Duratio
 }
 
 impl Load {
-    pub(crate) const ALL: [Load; 9] = [
-        Load::Connect,
-        Load::NewConnections,
-        Load::ManyClients,
-        Load::Requests,
-        Load::WrkConnections,
-        Load::WrkRequests,
-        Load::Datagrams,
-        Load::Packets,
-        Load::Program,
-    ];
+    /// All loads, with the rate of the open loop.
+    pub(crate) fn all(rate: u32) -> Vec<Load> {
+        use Load::*;
+        let (tcp, udp) =
+            ([Connect, NewConnections, OpenLoop(rate), ManyClients, Requests, Stream], [Datagrams, Packets]);
+        [&tcp[..], &[WrkConnections, WrkRequests], &udp, &[Program]].concat()
+    }
+
+    /// The results of a turn that the client knows by itself.
+    pub(crate) fn figures(self, seen: &Seen) -> Vec<Figure> {
+        let rate = |metric| vec![(metric, Unit::PerSecond, seen.rate())];
+        let quantiles = |shares: &[(&'static str, f64)]| {
+            shares.iter().map(|(metric, share)| (*metric, Unit::Microseconds, seen.quantile(*share))).collect()
+        };
+        match self {
+            Load::Connect => quantiles(&[
+                ("connect_p50", 0.5),
+                ("connect_p90", 0.9),
+                ("connect_p99", 0.99),
+                ("connect_p99.9", 0.999),
+            ]),
+            Load::OpenLoop(_) => quantiles(&[("open_loop_p50", 0.5), ("open_loop_p99", 0.99)]),
+            Load::Stream => vec![("throughput", Unit::Gigabits, seen.rate() * 8.0 / 1e9)],
+            Load::NewConnections => rate("new_connections"),
+            Load::ManyClients => rate("new_connections_many_clients"),
+            Load::Requests => rate("requests"),
+            Load::WrkConnections => rate("wrk_new_connections"),
+            Load::WrkRequests => rate("wrk_requests"),
+            Load::Datagrams => quantiles(&[("datagram_p50", 0.5), ("datagram_p99", 0.99)]),
+            Load::Packets | Load::Program => Vec::new(),
+        }
+    }
 
     /// Whether the load needs a UDP target.
     pub(crate) fn is_udp(self) -> bool {
@@ -223,44 +313,51 @@ impl Load {
             Load::Program => 10,
             Load::Connect | Load::Datagrams => 60,
             Load::ManyClients | Load::Requests => 100,
-            Load::NewConnections => 200,
-            Load::Packets => 400,
+            Load::NewConnections | Load::Stream => 200,
+            Load::Packets | Load::OpenLoop(_) => 400,
             Load::WrkRequests | Load::WrkConnections => 1_000,
         })
     }
 
-    /// Takes a turn in a namespace. Clients run on the first CPU, except [`Load::ManyClients`].
-    pub(crate) fn run(self, client: &Netns, target: SocketAddrV4) -> Result<Seen> {
+    /// Takes a turn on a host.
+    pub(crate) fn run<H: Host>(self, client: &H, target: SocketAddrV4) -> Result<Seen> {
         let time = self.turn();
         match self {
             Load::WrkRequests => return wrk(client, target, "keep-alive"),
             Load::WrkConnections => return wrk(client, target, "close"),
             _ => {}
         }
-        let run = || match self {
-            Load::Connect => pinned(|| timed(time, || connect(target))),
-            Load::NewConnections => pinned(|| counted(time, || exchange(&mut connect(target)?.0))),
-            Load::ManyClients => many(time, target),
-            Load::Requests => pinned(|| {
-                let mut stream = connect(target)?.0;
-                counted(time, || exchange(&mut stream))
-            }),
-            Load::Datagrams => pinned(|| {
-                let socket = socket(target)?;
-                timed(time, || {
-                    let began = Instant::now();
-                    ask(&socket)?;
-                    Ok(((), began.elapsed()))
-                })
-            }),
-            Load::WrkRequests | Load::WrkConnections | Load::Packets | Load::Program => pinned(|| {
-                let socket = socket(target)?;
-                counted(time, || {
-                    // The queue may be full.
-                    let _sent = socket.send(&[DISCARD; 64]);
-                    Ok(())
-                })
-            }),
+        let run = || {
+            if self != Load::ManyClients {
+                pin::<H>(0);
+            }
+            match self {
+                Load::Connect => timed(time, || connect(target)),
+                Load::NewConnections => counted(time, || exchange(&mut connect(target)?.0)),
+                Load::OpenLoop(rate) => open_loop(time, rate, || exchange(&mut connect(target)?.0)),
+                Load::Stream => stream(time, target),
+                Load::ManyClients => many(time, target),
+                Load::Requests => {
+                    let mut stream = connect(target)?.0;
+                    counted(time, || exchange(&mut stream))
+                }
+                Load::Datagrams => {
+                    let socket = socket(target)?;
+                    timed(time, || {
+                        let began = Instant::now();
+                        ask(&socket)?;
+                        Ok(((), began.elapsed()))
+                    })
+                }
+                Load::WrkRequests | Load::WrkConnections | Load::Packets | Load::Program => {
+                    let socket = socket(target)?;
+                    counted(time, || {
+                        // The queue may be full.
+                        let _sent = socket.send(&[DISCARD; 64]);
+                        Ok(())
+                    })
+                }
+            }
         };
         let mut seen = client.enter(run)?.with_context(|| format!("{self:?} to {target}"))?;
         seen.times_us.sort_by(f64::total_cmp);
@@ -269,7 +366,7 @@ impl Load {
 }
 
 /// Connects to a target while `f` runs. Also returns how many connections failed.
-pub(crate) fn failures_during<T>(client: &Netns, target: SocketAddrV4, f: impl FnOnce() -> T) -> Result<(T, u64)> {
+pub(crate) fn failures_during<T>(client: &impl Host, target: SocketAddrV4, f: impl FnOnce() -> T) -> Result<(T, u64)> {
     let done = AtomicBool::new(false);
     let (started, has_started) = mpsc::channel::<()>();
     let connect = || {
@@ -302,7 +399,7 @@ pub(crate) fn has_wrk() -> bool {
     Command::new("wrk").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
 }
 
-fn wrk(client: &Netns, target: SocketAddrV4, connection: &str) -> Result<Seen> {
+fn wrk(client: &impl Host, target: SocketAddrV4, connection: &str) -> Result<Seen> {
     let mut command = client.command("taskset")?;
     command.args(["--cpu-list", "0", "wrk", "--threads", "1", "--connections", "1", "--duration", "1s"]);
     command.args(["--header", &format!("Connection: {connection}"), &format!("http://{target}/")]);
@@ -337,6 +434,30 @@ fn counted(time: Duration, mut operation: impl FnMut() -> io::Result<()>) -> io:
             return Ok(Seen { times_us: Vec::new(), count, took });
         }
     }
+}
+
+/// Runs `rate` operations per second, however long that takes if they fall behind.
+fn open_loop(time: Duration, rate: u32, mut operation: impl FnMut() -> io::Result<()>) -> io::Result<Seen> {
+    let (began, interval) = (Instant::now(), Duration::from_secs(1) / rate);
+    let mut times_us = Vec::new();
+    for due in (0..).map(|number| interval * number).take_while(|due| *due < time) {
+        // A sleep would add the time to wake up.
+        while began.elapsed() < due {
+            thread::yield_now();
+        }
+        operation()?;
+        times_us.push(began.elapsed().saturating_sub(due).as_secs_f64() * 1e6);
+    }
+    Ok(Seen { count: times_us.len() as u64, times_us, took: began.elapsed() })
+}
+
+/// Sends data, and waits until the server has read all of it.
+fn stream(time: Duration, target: SocketAddrV4) -> io::Result<Seen> {
+    let (mut stream, block, began) = (connect(target)?.0, vec![SINK; BLOCK], Instant::now());
+    let blocks = counted(time, || stream.write_all(&block))?.count;
+    stream.shutdown(Shutdown::Write)?;
+    stream.read_to_end(&mut Vec::new())?;
+    Ok(Seen { times_us: Vec::new(), count: blocks * BLOCK as u64, took: began.elapsed() })
 }
 
 fn many(time: Duration, target: SocketAddrV4) -> io::Result<Seen> {
@@ -383,14 +504,26 @@ fn ask(socket: &UdpSocket) -> io::Result<()> {
     socket.recv(&mut [0; 8]).map(drop)
 }
 
-/// Runs on the first CPU. The thread ends afterwards.
-fn pinned<T>(f: impl FnOnce() -> T) -> T {
-    pin(0);
-    f()
-}
-
-fn pin(cpu: usize) {
+fn pin<H: Host>(cpu: usize) {
+    if !H::PINS {
+        return;
+    }
     let mut cpus = CpuSet::new();
     // Where a cpuset forbids it, the scheduler chooses.
     let _pinned = cpus.set(cpu).and_then(|()| sched_setaffinity(Pid::from_raw(0), &cpus));
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn in_an_open_loop_a_stall_counts_for_all_requests_that_it_delays() {
+        let mut stall = Some(Duration::from_millis(100));
+        let operation = || Ok(stall.take().into_iter().for_each(thread::sleep));
+        let seen = open_loop(Duration::from_millis(50), 1_000, operation).unwrap();
+        assert_eq!(seen.count, 50);
+        assert!(seen.times_us.iter().all(|time| *time > 50_000.0), "{:?}", seen.times_us);
+    }
 }

@@ -2,7 +2,8 @@
 //! and compares and reports the results of all benchmarks.
 //!
 //! [`dispatch::run`] creates hosts for each subject as network namespaces, gives all of them the
-//! same Services, and sends the same load to all in turns.
+//! same Services, and sends the same load to all in turns. [`cluster::run`] sends the same loads
+//! between pods of an existing cluster.
 //!
 //! Invariants: the machine's own network does not change. Only the loads of one subject run at a
 //! time. Measurements that this machine cannot run are skipped, with the reason in the results.
@@ -12,6 +13,7 @@
 #![allow(clippy::arithmetic_side_effects, clippy::disallowed_methods, reason = "no duration comes from an object")]
 
 mod catalog;
+mod cluster;
 mod daemon;
 mod dispatch;
 mod feed;
@@ -35,6 +37,8 @@ use skep_benchmark::{Results, Verdict, compare, overview, table, write_report};
 use skep_lab_args::{Args, Detail, FailOn, Output, Subject, Verb};
 use tikv_jemallocator::Jemalloc;
 
+use crate::cluster::pod::{DIRECT, SERVICE};
+
 /// The allocator of `skep`, because the lab measures the daemon's code in its own process.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
@@ -55,6 +59,7 @@ fn main() -> ExitCode {
 
 fn print(results: &Results, detail: Detail) {
     match detail {
+        Detail::Table if results.bench == "cluster" => println!("{}", overview(results, SERVICE, DIRECT)),
         // nftables is becoming the default of kube-proxy.
         Detail::Table => println!("{}", overview(results, Subject::Skep.name(), Subject::Nftables.name())),
         Detail::Wide => println!("{}", table(results)),
@@ -68,6 +73,13 @@ fn run(args: &Args) -> Result<ExitCode> {
             print(&results, lab.output);
             println!("\n{}", write_report(&results, &lab.out)?.display());
         }
+        Verb::Cluster(args) => {
+            if let Some(results) = cluster::run(args)? {
+                print(&results, args.output);
+                println!("\n{}", write_report(&results, &args.out)?.display());
+            }
+        }
+        Verb::Pod(role) => cluster::pod::run(role)?,
         Verb::Compare { a, b, all, output, fail_on } => {
             let (first, second) = (Results::read(a)?, Results::read(b)?);
             let comparison = compare(&first, &second)

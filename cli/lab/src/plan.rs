@@ -24,6 +24,8 @@ pub(crate) struct Plan {
     pub(crate) timeout: Duration,
     paths: Vec<Path>,
     rounds: usize,
+    /// Requests per second in the open loop.
+    rate: u32,
 }
 
 /// Rounds in which subjects take turns with one load.
@@ -48,14 +50,15 @@ impl Plan {
             subjects: given_or(&args.subjects, Subject::value_variants()),
             paths: given_or(&args.paths, Path::value_variants()),
             positions: vec![Position::First, Position::Middle, Position::Last],
-            loads: Load::ALL.into(),
+            loads: Load::all(args.rate),
             timeout: Duration::from_secs(args.timeout.unwrap_or(if args.quick { 45 } else { 600 })),
             rounds: 11,
+            rate: args.rate,
         };
         if !args.quick {
             return plan;
         }
-        let loads = vec![Load::Connect, Load::NewConnections, Load::Packets, Load::Program];
+        let loads = vec![Load::Connect, Load::NewConnections, Load::Stream, Load::Packets, Load::Program];
         Self { positions: vec![Position::Middle], loads, rounds: 7, ..plan }
     }
 
@@ -103,6 +106,7 @@ impl Plan {
             ("paths", self.paths.iter().map(|path| path.name()).collect::<Vec<_>>().join(",")),
             ("sizes", sizes.join(",")),
             ("rounds", self.rounds.to_string()),
+            ("rate", self.rate.to_string()),
         ]);
         results.baseline = Some(Subject::Direct.name().to_owned());
         results.reference = Some(Subject::Direct.name().to_owned());
@@ -128,6 +132,8 @@ impl Plan {
                 ("connect", "Median time to connect", "connect_p50", against()),
                 ("quantiles", "Time to connect", "connect", PlotKind::Quantiles),
                 ("connections", "New connections", "new_connections", against()),
+                ("open-loop", "99th percentile of a request at a fixed rate", "open_loop_p99", against()),
+                ("throughput", "Throughput of one connection", "throughput", against()),
             ] {
                 let plot = Plot::new(&format!("{name}-{path}"), &format!("{title}, {path}"), metric, kind);
                 plots.push(plot.at(settings([("path", path), ("position", Position::Middle.name())])));

@@ -17,7 +17,7 @@ use crate::catalog::{self, Catalog, FIRST_PORT, PORT, Position, Protocol, Size, 
 use crate::daemon::{Daemon, Programs, Running, clean_up};
 use crate::feed::Feed;
 use crate::hosts::{FAR, Hosts, NEAR, NODE};
-use crate::load::{Load, answers, failures_during};
+use crate::load::{Figure, Load, answers, failures_during};
 use crate::machine::{busy, ensure_memory, kernel_memory};
 use crate::programs;
 use crate::subject::{Path, Service, Subject};
@@ -56,9 +56,6 @@ pub(crate) struct Programmed {
     /// Connections to a target that failed meanwhile.
     pub(crate) failed: u64,
 }
-
-/// A metric, and a sample of it.
-type Figure = (&'static str, Unit, f64);
 
 /// The daemons' source for the catalog.
 pub(crate) struct Source<'a> {
@@ -150,32 +147,16 @@ impl Site {
             let seen = load.run(netns, target)?;
             anyhow::Ok((seen, busy()?.saturating_sub(before).as_secs_f64()))
         })?;
-        let rate = |metric| (metric, Unit::PerSecond, seen.rate());
-        let quantiles = |shares: &[(&'static str, f64)]| {
-            shares.iter().map(|(metric, share)| (*metric, Unit::Microseconds, seen.quantile(*share))).collect()
-        };
-        Ok(match load {
-            Load::Connect => quantiles(&[
-                ("connect_p50", 0.5),
-                ("connect_p90", 0.9),
-                ("connect_p99", 0.99),
-                ("connect_p99.9", 0.999),
-            ]),
-            Load::NewConnections => {
-                vec![rate("new_connections"), ("connection_cpu", Unit::Microseconds, busy * 1e6 / seen.count as f64)]
-            }
-            Load::ManyClients => vec![rate("new_connections_many_clients")],
-            Load::Requests => vec![rate("requests")],
-            Load::WrkConnections => vec![rate("wrk_new_connections")],
-            Load::WrkRequests => vec![rate("wrk_requests")],
-            Load::Datagrams => quantiles(&[("datagram_p50", 0.5), ("datagram_p99", 0.99)]),
-            Load::Packets | Load::Program => {
-                let arrived = (self.datagrams_received(client.1)? - received) as f64;
-                ensure!(arrived > 0.0, "no packet arrived");
-                let packets = ("packets", Unit::PerSecond, arrived / seen.took.as_secs_f64());
-                vec![packets, ("packet_cpu", Unit::Nanoseconds, busy * 1e9 / arrived)]
-            }
-        })
+        let mut figures = load.figures(&seen);
+        if load == Load::NewConnections {
+            figures.push(("connection_cpu", Unit::Microseconds, busy * 1e6 / seen.count as f64));
+        } else if load == Load::Packets {
+            let arrived = (self.datagrams_received(client.1)? - received) as f64;
+            ensure!(arrived > 0.0, "no packet arrived");
+            figures.push(("packets", Unit::PerSecond, arrived / seen.took.as_secs_f64()));
+            figures.push(("packet_cpu", Unit::Nanoseconds, busy * 1e9 / arrived));
+        }
+        Ok(figures)
     }
 
     /// Whether a target answers.

@@ -16,16 +16,16 @@ const POD_FIELDS: [&str; 2] = ["pod", "receiver"];
 pub(super) struct Filter {
     /// Filter by Service: [NAMESPACE/]NAME, or NAMESPACE/NAME:PORT with a port name.
     #[arg(long, global = true, value_name = "SERVICE", value_parser = |text: &str| anyhow::Ok(full_name(text)))]
-    service: Option<String>,
+    pub(super) service: Option<String>,
     /// Filter by pod: [NAMESPACE/]NAME. Tables name only the pods of their own node.
     #[arg(long, global = true, value_name = "POD", value_parser = |text: &str| anyhow::Ok(full_name(text)))]
-    pod: Option<String>,
+    pub(super) pod: Option<String>,
     /// Filter by address. Also matches prefixes that contain it.
     #[arg(long, global = true, value_name = "IP")]
-    address: Option<IpAddr>,
+    pub(super) address: Option<IpAddr>,
     /// Filter by port.
     #[arg(long, global = true, value_name = "PORT")]
-    port: Option<u16>,
+    pub(super) port: Option<u16>,
 }
 
 impl Filter {

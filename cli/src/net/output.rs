@@ -101,6 +101,10 @@ impl Printer {
         if values.is_empty() { Ok(true) } else { write(&lines?.join("\n")) }
     }
 
+    pub(super) fn filter(&self) -> &Filter {
+        &self.filter
+    }
+
     /// Builds the flow request from the user's filters.
     pub(super) fn flows(&self, verdicts: &[String]) -> v1::WatchFlowsRequest {
         self.filter.flows(verdicts)

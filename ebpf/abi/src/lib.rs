@@ -9,6 +9,7 @@
 mod affinity;
 mod announce;
 mod balance;
+mod capture;
 mod config;
 mod endpoint;
 mod event;
@@ -29,6 +30,7 @@ mod service;
 pub use affinity::{Affinity, AffinityKey};
 pub use announce::{Announced, AnnouncedKey, Egress};
 pub use balance::{Attempt, BackendKey};
+pub use capture::{Capture, PacketHeader, SNAP_LEN_MAX, Stage, TcProgram};
 pub use config::{
     CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_FOLLOWED, CONFIG_FOREIGN, CONFIG_MASQUERADE, CONFIG_WATCHED, Config, Link,
     NODE_OWN, NODE_POD,
@@ -46,10 +48,11 @@ pub use flow::{
 pub use ip::Ip;
 pub use ipcache::{OVERLAY_VNI, PrefixKey, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL, Remote, TUNNEL_MAC, TUNNEL_PORT};
 pub use map::{
-    ABI_VERSION, AFFINITY, ANNOUNCED, ATTEMPTS, BACKENDS, BLOCKS, CONFIG, CONNECTIONS, CT, CT_CACHE, CT_SHARE, EGRESS,
-    ENDPOINTS, F_MMAPABLE, F_NO_PREALLOC, FIGURES, FLOW_EVENTS, FRAGMENTS, IDENTITIES, IPCACHE, LINKS, LOGS, MAGLEV,
-    MAPS, METRICS, MapKind, MapSpec, NAMES, NAT, NODE_ADDRS, POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, ROUTE_MTU,
-    SOCK_ORIGIN, SOURCES, SUSPECTS, SVC, TURNS, UDP_ORIGIN, WATCHES, size,
+    ABI_VERSION, AFFINITY, ANNOUNCED, ATTEMPTS, BACKENDS, BLOCKS, CAPTURE, CAPTURE_FILTER, CONFIG, CONNECTIONS, CT,
+    CT_CACHE, CT_SHARE, EGRESS, ENDPOINTS, F_MMAPABLE, F_NO_PREALLOC, FIGURES, FLOW_EVENTS, FRAGMENTS, GENERATIONS,
+    IDENTITIES, IPCACHE, LINKS, LOGS, MAGLEV, MAPS, METRICS, MapKind, MapSpec, NAMES, NAT, NODE_ADDRS, PACKETS,
+    POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, ROUTE_MTU, SOCK_ORIGIN, SOURCES, SUSPECTS, SVC, TURNS, UDP_ORIGIN,
+    WATCHES, size,
 };
 pub use metric::{Counter, Metric};
 pub use name::{NAME_ENDPOINT, NAME_LEN_MAX, NAME_NODE, NAME_POLICY, NAME_SERVICE, Name, NameKey};
@@ -82,6 +85,8 @@ macro_rules! layout {
 }
 
 layout! {
+    Capture = 24,
+    PacketHeader = 32,
     FlowEvent = 72,
     FlowWatch = 112,
     ServiceFigures = 216,

@@ -1,10 +1,10 @@
 //! The maps: names, types, layouts, flags and default sizes.
 
 use crate::{
-    Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockPrefix, CT_WAYS, Config,
-    Counter, Ct, CtBucket, CtKey, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, Metric,
-    Name, NameKey, NatFlow, NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote,
-    RoutePrefix, RuleKey, ServiceFigures, SockOrigin, SourcePrefix, Svc, SvcKey, UdpOriginKey, WATCHES_MAX,
+    Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockPrefix, CT_WAYS, Capture,
+    Config, Counter, Ct, CtBucket, CtKey, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow,
+    Metric, Name, NameKey, NatFlow, NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey,
+    Remote, RoutePrefix, RuleKey, ServiceFigures, SockOrigin, SourcePrefix, Svc, SvcKey, UdpOriginKey, WATCHES_MAX,
 };
 
 /// Incremented when a map's layout or meaning changes. The daemon then repopulates its own maps
@@ -79,6 +79,12 @@ pub mod size {
     pub const POLICY_HITS: usize = 65_536;
     /// `FLOW_EVENTS`, in bytes: some 13,000 events.
     pub const FLOW_EVENTS: usize = 1 << 20;
+    /// `GENERATIONS`: one row for the tables, and the others for flows.
+    pub const GENERATIONS: usize = 1 + 16_384;
+    /// `CAPTURE_FILTER`.
+    pub const CAPTURE_FILTER: usize = 4_096;
+    /// `PACKETS`, in bytes: some 650 packets of 1,500 bytes.
+    pub const PACKETS: usize = 1 << 20;
 }
 
 /// The subset of the kernel's `bpf_map_type` that Skep uses.
@@ -218,13 +224,24 @@ pub const POLICY_HITS: MapSpec =
 pub const WATCHES: MapSpec = map::<u32, FlowWatch>("WATCHES", MapKind::Array, 0, WATCHES_MAX);
 /// Flow events, while a watcher is active.
 pub const FLOW_EVENTS: MapSpec = map::<(), ()>("FLOW_EVENTS", MapKind::RingBuf, 0, size::FLOW_EVENTS);
+/// Numbers whose change ends entries of the programs' flow caches. Row 0 ends all of them, and is
+/// raised after each change of a table. Programs raise the others, by the hash of a flow.
+pub const GENERATIONS: MapSpec = map::<u32, u64>("GENERATIONS", MapKind::Array, F_MMAPABLE, size::GENERATIONS);
+/// The settings of the active capture.
+pub const CAPTURE: MapSpec = map::<u32, Capture>("CAPTURE", MapKind::Array, F_MMAPABLE, 1);
+/// The addresses and ports to capture, as a set. Port 0 is any, and the other fields are those of
+/// [`SvcKey::address`].
+pub const CAPTURE_FILTER: MapSpec =
+    map::<SvcKey, u32>("CAPTURE_FILTER", MapKind::Hash, F_NO_PREALLOC, size::CAPTURE_FILTER);
+/// Captured packets, each after a [`crate::PacketHeader`].
+pub const PACKETS: MapSpec = map::<(), ()>("PACKETS", MapKind::RingBuf, 0, size::PACKETS);
 /// Names of ids, for `skep net`.
 pub const NAMES: MapSpec = map::<NameKey, Name>("NAMES", MapKind::Hash, F_NO_PREALLOC, size::NAMES);
 /// Debug lines of the programs. The logging library sets its name.
 pub const LOGS: MapSpec = map::<(), ()>("AYA_LOGS", MapKind::RingBuf, 0, 1 << 17);
 
 /// Every map of a node.
-pub const MAPS: [MapSpec; 36] = [
+pub const MAPS: [MapSpec; 40] = [
     SVC,
     BACKENDS,
     MAGLEV,
@@ -261,4 +278,8 @@ pub const MAPS: [MapSpec; 36] = [
     POLICY_HITS,
     WATCHES,
     FLOW_EVENTS,
+    GENERATIONS,
+    CAPTURE,
+    CAPTURE_FILTER,
+    PACKETS,
 ];

@@ -7,9 +7,9 @@ use skep_abi::{
 use crate::packet::{Chain, Frame, Malformed, Packet, Part, TCP_ACK, TCP_SYN, follow};
 
 /// FIN in TCP's flags.
-pub(crate) const TCP_FIN: u8 = 0x01;
+pub const TCP_FIN: u8 = 0x01;
 /// RST in TCP's flags.
-pub(crate) const TCP_RST: u8 = 0x04;
+pub const TCP_RST: u8 = 0x04;
 
 const FRAGMENT_OFFSET: u16 = 0x1fff;
 

@@ -39,7 +39,7 @@ pub use conntrack::{
     is_closing, is_established, is_expired, store, timeout_s,
 };
 pub use ct_cache::Slot;
-pub use flow::Flow;
+pub use flow::{Flow, TCP_FIN, TCP_RST};
 pub use icmp::{Embedded, Ends, embedded, ends, read_embedded};
 pub use maglev::{flow_hash, hashed_port, is_hashed, socket_hash};
 pub use nat::{

@@ -5,6 +5,7 @@ use skep_abi::{EP_TRANSLATED, Endpoint};
 use skep_logic::{Frame, Malformed};
 
 use crate::checked::{TcCode, arguments};
+use crate::flow_cache::{Exit, note_exit};
 use crate::{Skb, TcVerdict, may_pass, reverse};
 
 /// Sends a packet to a pod.
@@ -51,6 +52,7 @@ impl Skb {
         if !self.hop(frame, endpoint.pod_mac, endpoint.host_mac)? {
             return Ok(TcVerdict::Next);
         }
+        note_exit(Exit::Pod, endpoint.ifindex, [0; 4]);
         // SAFETY: the helper takes no pointer.
         Ok(TcVerdict::of_redirect(unsafe { bpf_redirect_peer(endpoint.ifindex, 0) }))
     }

@@ -6,6 +6,7 @@ use skep_logic::{Frame, Malformed, Part, Tables as _};
 
 use crate::checked::{TcCode, arguments};
 use crate::egress::lacks_gateway;
+use crate::flow_cache::note_route_lookup;
 use crate::fragment::order_fragment;
 use crate::mtu::exceeded_route_mtu;
 use crate::port::avoid_collision;
@@ -97,6 +98,7 @@ fn forward_reply(skb: &Skb, frame: &Frame, is_own: bool) -> Result<TcVerdict, Dr
 #[inline(never)]
 extern "C" fn reply_to_client(skb: *mut __sk_buff, frame: *const Frame, ifindex: u32) -> TcCode {
     arguments!(frame or TcCode::Malformed);
+    note_route_lookup();
     TcCode::encode(Skb::of(skb).route_to_client(frame, ifindex))
 }
 

@@ -14,7 +14,7 @@ use skep_logic::{Previous, Selected, Selection, Tables, find_previous, is_same, 
 
 use crate::balance::next_turn;
 use crate::checked::arguments;
-use crate::maps::{AFFINITY, BACKENDS, CONFIG, CONNECTIONS, MAGLEV, METRICS, NODE_ADDRS, SVC};
+use crate::maps::{AFFINITY, BACKENDS, CONFIG, CONNECTIONS, MAGLEV, METRICS, NODE_ADDRS, SVC, TRACE};
 
 /// The node's maps, for a socket or a packet.
 pub struct Kernel {
@@ -251,9 +251,20 @@ pub fn count(metric: Metric, bytes: u32) {
     count_row(metric as u32, bytes);
 }
 
-/// As [`count`], by the number of the metric.
+/// As [`count`], by the number of the metric. The metrics of a packet are also traced.
 #[inline(always)]
 pub(crate) fn count_row(row: u32, bytes: u32) {
+    add_to_metric(row, bytes);
+    if bytes != 0
+        && let Some(trace) = TRACE.get_ptr_mut(0)
+    {
+        // SAFETY: the row belongs to this CPU.
+        unsafe { (*trace).counted = (*trace).counted << 8 | u64::from(row) };
+    }
+}
+
+#[inline(always)]
+pub(crate) fn add_to_metric(row: u32, bytes: u32) {
     if let Some(counter) = METRICS.get_ptr_mut(row) {
         // SAFETY: the pointer is valid for this CPU's row, and programs on one CPU do not interrupt
         // each other here.

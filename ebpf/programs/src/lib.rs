@@ -5,6 +5,7 @@
 
 mod balance;
 mod bind;
+mod capture;
 mod checked;
 mod connection;
 mod ct;
@@ -13,6 +14,7 @@ mod egress;
 mod endpoint;
 mod event;
 mod figures;
+mod flow_cache;
 mod fragment;
 mod ingress;
 mod kernel;
@@ -41,6 +43,7 @@ pub use connection::follow_connection;
 pub use egress::egress;
 pub use endpoint::{endpoint, link, mark_translated, remote, sender};
 pub use event::{is_followed, is_watched, note_decision, note_refusal};
+pub use flow_cache::{send_from_netkit, with_flow_cache};
 pub use fragment::is_release;
 pub use ingress::receive;
 pub use kernel::{Kernel, config, count, debugging, is_of_stack};

@@ -6,13 +6,15 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use skep_abi::{
-    Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, Config, Counter, Ct, CtBucket, CtKey,
-    Egress, Endpoint, F_MMAPABLE, F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow,
-    Metric, NatFlow, NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyKey, PolicyRow, Remote, RouteKey, RuleKey,
-    ServiceFigures, SockOrigin, Source, Svc, SvcKey, UdpOriginKey, WATCHES_MAX, size,
+    Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, Capture, Config, Counter, Ct,
+    CtBucket, CtKey, Egress, Endpoint, F_MMAPABLE, F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey, FragmentPorts, Ip,
+    Link, MaglevRow, Metric, NatFlow, NatKey, Origin, PacketHeader, Peer, PodNetns, PolicyEpoch, PolicyKey, PolicyRow,
+    Remote, RouteKey, RuleKey, ServiceFigures, SockOrigin, Source, Svc, SvcKey, UdpOriginKey, WATCHES_MAX, size,
 };
 use skep_logic::{CachedVerdict, Frame, Reply, VERDICT_CACHE_ROWS};
 
+use crate::capture::Snapshot;
+use crate::flow_cache::{CachedFlow, SLOTS, Trace};
 use crate::scratch::{PolicyCheck, Translation};
 
 #[btf_map]
@@ -86,6 +88,14 @@ pub static POLICY_HITS: PerCpuHashMap<RuleKey, u64, { size::POLICY_HITS }, { F_N
 pub static WATCHES: Array<FlowWatch, { WATCHES_MAX }> = Array::new();
 #[btf_map]
 pub static FLOW_EVENTS: RingBuf<FlowEvent, { size::FLOW_EVENTS }> = RingBuf::new();
+#[btf_map]
+pub static GENERATIONS: Array<u64, { size::GENERATIONS }, { F_MMAPABLE as usize }> = Array::new();
+#[btf_map]
+pub static CAPTURE: Array<Capture, 1, { F_MMAPABLE as usize }> = Array::new();
+#[btf_map]
+pub static CAPTURE_FILTER: HashMap<SvcKey, u32, { size::CAPTURE_FILTER }, { F_NO_PREALLOC as usize }> = HashMap::new();
+#[btf_map]
+pub static PACKETS: RingBuf<PacketHeader, { size::PACKETS }> = RingBuf::new();
 /// Zeroed initial stats of a service. They do not fit on the stack.
 #[btf_map]
 pub static NO_FIGURES: Array<ServiceFigures, 1> = Array::new();
@@ -104,3 +114,9 @@ pub static TRANSLATION: PerCpuArray<Translation, 1> = PerCpuArray::new();
 pub static DECISION: PerCpuArray<FlowEvent, 1> = PerCpuArray::new();
 #[btf_map]
 pub static REPLY: PerCpuArray<Reply, 1> = PerCpuArray::new();
+#[btf_map]
+pub static FLOW_CACHE: PerCpuArray<CachedFlow, SLOTS> = PerCpuArray::new();
+#[btf_map]
+pub static TRACE: PerCpuArray<Trace, 1> = PerCpuArray::new();
+#[btf_map]
+pub static SNAPSHOT: PerCpuArray<Snapshot, 1> = PerCpuArray::new();

@@ -16,6 +16,7 @@ use skep_logic::{
 
 use crate::balance::{answered, attempted, count_connection};
 use crate::checked::{BoolCode, arguments};
+use crate::flow_cache::invalidate;
 use crate::maps::{FRAGMENTS, NAT, TRANSLATION};
 use crate::port::{is_nat_port, is_port_used};
 use crate::scratch::Translation;
@@ -49,7 +50,10 @@ impl NatTable for Flows {
     #[inline(always)]
     fn add(&self, key: &NatKey, flow: &NatFlow) -> Added {
         match NAT.insert(key, flow, u64::from(BPF_NOEXIST)) {
-            Ok(()) => Added::Yes,
+            Ok(()) => {
+                invalidate(key);
+                Added::Yes
+            }
             Err(EEXIST) => Added::Taken,
             Err(_) => Added::Full,
         }
@@ -68,6 +72,7 @@ impl NatTable for Flows {
     fn remove(&self, key: &NatKey) {
         // If it is gone already, nothing is left to do.
         let _ = NAT.remove(key);
+        invalidate(key);
     }
 
     #[inline(always)]

@@ -20,12 +20,15 @@ use skep_logic::{ETH_LEN, Frame, Malformed, Packet as _};
 
 use crate::checked::{TcCode, arguments};
 use crate::event::report_decision;
+use crate::flow_cache::{Exit, note_exit, note_route_lookup};
 use crate::mtu::{exceeded_mtu, fits_ipv6_route};
 use crate::{Skb, TcVerdict, config, count, link, remote};
 
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
 const UDP_LEN: usize = 8;
+const JUMBO_LEN: usize = 8;
+const JUMBO_END: usize = ETH_LEN + 40 + JUMBO_LEN;
 const CHECK_SEGMENTS: u64 = 1;
 const TUNNEL_TTL: u8 = 64;
 /// The mark of a packet between [`Skb::send_via`] and its interface.
@@ -38,6 +41,7 @@ const FOR_THIS_HOST: u32 = 0;
 #[inline(never)]
 extern "C" fn forward(skb: *mut __sk_buff, frame: *const Frame) -> TcCode {
     arguments!(frame or TcCode::Malformed);
+    note_route_lookup();
     match config() {
         Some(config) => TcCode::encode(Skb::of(skb).tunnel_or_route(frame, config)),
         None => TcCode::Next,
@@ -49,6 +53,7 @@ extern "C" fn forward(skb: *mut __sk_buff, frame: *const Frame) -> TcCode {
 #[inline(never)]
 extern "C" fn send_via(skb: *mut __sk_buff, frame: *const Frame, via: *const Ip) -> TcCode {
     arguments!(frame, via or TcCode::Malformed);
+    note_route_lookup();
     let (skb, Some(config), Some(remote)) = (Skb::of(skb), config(), remote(via)) else { return TcCode::Next };
     if remote.flags & REMOTE_TUNNEL != 0 {
         return TcCode::encode(skb.tunnel(frame, &remote.node, config));
@@ -96,6 +101,18 @@ pub(crate) fn fib_lookup(ctx: *mut c_void, src: &Ip, dst: &Ip, fib: &mut bpf_fib
     // SAFETY: context and parameters are valid for the call, and the length is correct.
     let found = unsafe { lookup(ctx, fib, len, flags) };
     found == i64::from(BPF_FIB_LKUP_RET_SUCCESS) && (fib.family == AF_INET || fits_ipv6_route(fib, dst, packet_len))
+}
+
+/// Sends the packet out of an interface to a next hop. An IPv4 address is in the first word.
+#[inline(always)]
+pub(crate) fn redirect_to_neighbour(ifindex: u32, is_v4: bool, address: [u32; 4]) -> TcVerdict {
+    // SAFETY: the struct is made of integers, so zeros are valid, and the length is correct.
+    unsafe {
+        let mut next: bpf_redir_neigh = core::mem::zeroed();
+        next.nh_family = u32::from(if is_v4 { AF_INET } else { AF_INET6 });
+        next.__bindgen_anon_1.ipv6_nh = address;
+        TcVerdict::of_redirect(bpf_redirect_neigh(ifindex, &raw mut next, size_of::<bpf_redir_neigh>() as i32, 0))
+    }
 }
 
 /// Replaces an IPv6 route through another interface's router with this interface's default route,
@@ -296,14 +313,10 @@ impl Skb {
         if !self.hop(frame, dst, src)? {
             return Ok(TcVerdict::Next);
         }
-        // SAFETY: the lookup has written the next hop and its family, and the length is correct.
-        unsafe {
-            let mut next: bpf_redir_neigh = core::mem::zeroed();
-            next.nh_family = u32::from(fib.family);
-            next.__bindgen_anon_1.ipv6_nh = fib.__bindgen_anon_4.ipv6_dst;
-            let len = size_of::<bpf_redir_neigh>() as i32;
-            Ok(TcVerdict::of_redirect(bpf_redirect_neigh(fib.ifindex, &raw mut next, len, 0)))
-        }
+        // SAFETY: the lookup has written the next hop.
+        let (is_v4, next) = (fib.family == AF_INET, unsafe { fib.__bindgen_anon_4.ipv6_dst });
+        note_exit(if is_v4 { Exit::NeighbourV4 } else { Exit::NeighbourV6 }, fib.ifindex, next);
+        Ok(redirect_to_neighbour(fib.ifindex, is_v4, next))
     }
 
     /// Length of the IP packet, or of each segment if the buffer has several.
@@ -319,7 +332,11 @@ impl Skb {
         } else {
             UDP_LEN
         };
-        Ok((frame.ip.l4 - ETH_LEN + transport) as u16 + segment as u16)
+        // Older kernels give an IPv6 packet of BIG TCP a jumbo payload option (RFC 2675), which its
+        // segments do not have.
+        let is_jumbo = !frame.ip.v4 && frame.ip.l4 == JUMBO_END && self.len() > u32::from(u16::MAX);
+        let headers = frame.ip.l4 - ETH_LEN + transport - if is_jumbo { JUMBO_LEN } else { 0 };
+        Ok(headers as u16 + segment as u16)
     }
 
     /// The tunnel's MTU, if the packet or one of its segments is too large for the tunnel to a
@@ -350,8 +367,14 @@ impl Skb {
             count(Metric::PodToStack, self.len());
             return Ok(TcVerdict::Next);
         }
-        self.set_tunnel_key(node, config)?;
         count(Metric::PodToTunnel, self.len());
+        note_exit(Exit::Tunnel, config.overlay, node.words());
+        self.redirect_to_tunnel(node, config)
+    }
+
+    #[inline(always)]
+    pub(crate) fn redirect_to_tunnel(&self, node: &Ip, config: &Config) -> Result<TcVerdict, Malformed> {
+        self.set_tunnel_key(node, config)?;
         // SAFETY: the helper takes no pointer.
         Ok(TcVerdict::of_redirect(unsafe { bpf_redirect(config.overlay, 0) }))
     }

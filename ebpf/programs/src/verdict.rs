@@ -1,11 +1,14 @@
 //! Verdicts and drop reasons, and their conversion to return codes at a program's entry.
 
 use aya_ebpf::{helpers::bpf_set_retval, programs::TcContext};
-use skep_abi::Metric;
+use skep_abi::{Metric, TcProgram};
 use skep_logic::Malformed;
 
 use crate::Skb;
+use crate::capture::{begin_capture, end_capture, is_captured};
 use crate::event::drop_packet;
+use crate::flow_cache::Exit;
+use crate::maps::TRACE;
 
 /// The verdict of a tc program, with the values of the kernel's `tcx_action_base`.
 #[repr(i32)]
@@ -82,7 +85,18 @@ impl SockVerdict {
 /// Runs a tc program and returns its return code. An error drops the packet, and is counted and
 /// reported.
 #[inline(always)]
-pub fn run_tc(ctx: &TcContext, program: impl FnOnce(&Skb) -> Result<TcVerdict, DropReason>) -> i32 {
+pub fn run_tc(ctx: &TcContext, name: TcProgram, program: impl FnOnce(&Skb) -> Result<TcVerdict, DropReason>) -> i32 {
     let skb = Skb::of(ctx.skb.skb);
-    program(&skb).unwrap_or_else(|reason| drop_packet(&skb, reason)) as i32
+    if let Some(trace) = TRACE.get_ptr_mut(0) {
+        // SAFETY: the row belongs to this CPU.
+        unsafe { ((*trace).counted, (*trace).exit) = (0, Exit::Next) };
+    }
+    if is_captured() {
+        begin_capture(skb.raw(), name as u32);
+    }
+    let verdict = program(&skb).unwrap_or_else(|reason| drop_packet(&skb, reason)) as i32;
+    if is_captured() {
+        end_capture(skb.raw(), verdict);
+    }
+    verdict
 }

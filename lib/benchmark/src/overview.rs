@@ -19,6 +19,7 @@ pub fn overview(results: &Results, subject: &str, peer: &str) -> String {
     if subjects.is_empty() {
         return table(results);
     }
+    subjects.sort_by_key(|name| Some(*name) != results.baseline.as_deref());
     let peer = if subjects.contains(&peer) { peer } else { results.baseline.as_deref().unwrap_or(peer) };
     let mut common = lines.iter().flatten().next().map(|row| row.settings.clone()).unwrap_or_default();
     common.retain(|name, value| lines.iter().flatten().all(|row| row.settings.get(name) == Some(value)));
@@ -36,14 +37,14 @@ pub fn overview(results: &Results, subject: &str, peer: &str) -> String {
     let columns: Vec<_> =
         [Column::Text("METRIC"), Column::Text("UNIT")].into_iter().chain(medians).chain(last).collect();
     let aims = aims(results);
+    let met = aims.iter().filter(|(is_met, _)| *is_met).count();
     format!(
         "{}\n\nMedians{}{}. RATIO is {subject} over {peer}; ≈ where the difference is not certain.\n\
-         {} of {} aims were met. -o wide shows them, and all {} measurements.",
+         {}-o wide shows all {} measurements.",
         render_cells(&columns, lines.iter().filter_map(cells).collect()),
         if common.is_empty() { "" } else { " at " },
         describe(&common),
-        aims.iter().filter(|(is_met, _)| *is_met).count(),
-        aims.len(),
+        if aims.is_empty() { String::new() } else { format!("{met} of {} aims were met. ", aims.len()) },
         results.rows.len(),
     )
 }
@@ -101,7 +102,7 @@ connect_p99  us    120.0     240.0  0.500  better
 rate         1/s   120.0     240.0  0.500  worse
 
 Medians at services=100. RATIO is skep over nftables; ≈ where the difference is not certain.
-0 of 0 aims were met. -o wide shows them, and all 12 measurements.";
+-o wide shows all 12 measurements.";
         assert_eq!(overview(&run, "skep", "nftables"), expected);
     }
 }

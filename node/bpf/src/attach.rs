@@ -29,11 +29,13 @@ pub(crate) const AT_CGROUP: [(&str, u32); 11] = [
 pub(crate) const TCX_INGRESS: u32 = 46;
 pub(crate) const TCX_EGRESS: u32 = 47;
 const XDP: u32 = 37;
+const NETKIT_PEER: u32 = 55;
 
 /// Link types of the kernel.
 pub(crate) const LINK_CGROUP: u32 = 3;
 pub(crate) const LINK_XDP: u32 = 6;
 pub(crate) const LINK_TCX: u32 = 11;
+pub(crate) const LINK_NETKIT: u32 = 13;
 
 /// Programs for a kind of interface, in attach order: pin name prefix (followed by the ifindex),
 /// program and attach type.
@@ -41,6 +43,8 @@ pub(crate) type AtLink<const N: usize = 2> = [(&'static str, &'static str, u32);
 
 /// At the host side of a pod's veth. Packets to the pod are checked before the pod can send any.
 pub(crate) static AT_POD: AtLink = [("podin_", "pod_ingress", TCX_EGRESS), ("pod_", "pod_egress", TCX_INGRESS)];
+/// Also at the pod's side of a netkit pair. It is only a shortcut.
+pub(crate) static AT_NETKIT: AtLink<1> = [("netkit_", "pod_netkit", NETKIT_PEER)];
 /// At external interfaces. Replies must be translated before the first request comes in.
 pub(crate) static AT_UPLINK: AtLink =
     [("host_egress_", "host_egress", TCX_EGRESS), ("host_ingress_", "host_ingress", TCX_INGRESS)];
@@ -127,9 +131,14 @@ pub(crate) fn attach_overlay(pins: &Pins, programs: &Programs, ifindex: Option<u
     })
 }
 
-/// Attaches the programs of a pod's veth, at its host side.
+/// Attaches the programs of a pod's veth or netkit pair, by its host side.
 pub(crate) fn attach_pod(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
-    attach_link(pins, programs, &AT_POD, ifindex)
+    attach_link(pins, programs, &AT_POD, ifindex)?;
+    match attach_link(pins, programs, &AT_NETKIT, ifindex) {
+        // The interface is a veth, or the kernel has no netkit.
+        Err(Error::Sys { source, .. }) if matches!(source.raw_os_error(), Some(libc::ENXIO | libc::EINVAL)) => Ok(()),
+        attached => attached,
+    }
 }
 
 fn attach_link(pins: &Pins, programs: &Programs, all: &[(&str, &str, u32)], ifindex: u32) -> Result<(), Error> {
@@ -156,11 +165,11 @@ fn has_link(pins: &Pins, all: &[(&str, &str, u32)], ifindex: u32) -> Result<bool
 
 /// Detaches the programs of a pod's veth.
 pub(crate) fn detach_pod(pins: &Pins, ifindex: u32) -> Result<(), Error> {
-    AT_POD.iter().try_for_each(|(prefix, _, _)| unpin(&pins.link(&format!("{prefix}{ifindex}"))))
+    AT_NETKIT.iter().chain(&AT_POD).try_for_each(|(prefix, _, _)| unpin(&pins.link(&format!("{prefix}{ifindex}"))))
 }
 
 /// Interface index, program and attach type of a pin, by its name.
-fn find(all: &[(&str, &'static str, u32)], name: &str) -> Option<(u32, &'static str, u32)> {
+pub(crate) fn find(all: &[(&str, &'static str, u32)], name: &str) -> Option<(u32, &'static str, u32)> {
     all.iter().find_map(|&(prefix, program, attach_type)| {
         Some((name.strip_prefix(prefix)?.parse().ok()?, program, attach_type))
     })
@@ -175,7 +184,7 @@ fn find_uplink(name: &str) -> Option<(u32, &'static str, u32)> {
 /// interfaces that no longer exist.
 pub(crate) fn adopt_links(pins: &Pins, programs: &Programs) -> Result<(), Error> {
     for name in pins.links()? {
-        let known = find(&AT_POD, &name).or_else(|| find_uplink(&name));
+        let known = find(&AT_POD, &name).or_else(|| find(&AT_NETKIT, &name)).or_else(|| find_uplink(&name));
         let Some((ifindex, program, attach_type)) = known else { continue };
         let path = pins.link(&name);
         if !replace(&path, programs.get(program).as_fd(), &Target::link(ifindex, attach_type))? {
@@ -236,7 +245,9 @@ fn attach(pins: &Pins, name: &str, program: BorrowedFd<'_>, target: &Target) -> 
 fn open(path: &Path, target: &Target) -> Result<Option<OwnedFd>, Error> {
     let Some(link) = sys::open_pin(path).context(|| format!("open {}", path.display()))? else { return Ok(None) };
     let info: sys::LinkInfo = sys::info(link.as_fd()).context(|| format!("inspect {}", path.display()))?;
-    Ok((info.target == target.id).then_some(link))
+    // A netkit link shows the index of the pod's side, which is 0 once that is gone.
+    let is_ours = if info.kind == LINK_NETKIT { info.target as u32 != 0 } else { info.target == target.id };
+    Ok(is_ours.then_some(link))
 }
 
 /// Replaces the program of a pinned link; `false` if there is no such link, or it is no longer

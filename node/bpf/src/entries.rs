@@ -66,7 +66,7 @@ impl Inspector {
                 let row = |map, key: &str, value| MapEntry { map, key: key.to_owned(), value };
                 counters.map(|one| row(spec.name, one.metric.name(), value(one.packets, one.bytes))).collect()
             }
-            // The storage of sockets, ring buffers, and `ATTEMPTS`, which has only hashes.
+            // The storage of sockets, ring buffers, captures, and maps that have only hashes.
             _ => return Ok(None),
         };
         entries.sort_unstable_by(|a, b| a.key.cmp(&b.key));

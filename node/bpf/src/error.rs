@@ -79,6 +79,9 @@ pub enum Error {
     /// Another reader follows the debug lines.
     #[error("eBPF debug log already has a reader")]
     DebugBusy,
+    /// The node has another capture.
+    #[error("another capture is running on this node: stop it first")]
+    CaptureBusy,
     /// The log of the programs cannot be read.
     #[error("cannot read the eBPF debug log")]
     DebugLog(#[source] Box<aya_log::Error>),

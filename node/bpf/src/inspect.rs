@@ -5,21 +5,22 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_abi::{
     AFFINITY, ANNOUNCED, Affinity, AffinityKey, Announced, AnnouncedKey, BACKENDS, BLOCKS, BackendKey, BlockPrefix,
     CONFIG, CONNECTIONS, CT, CT_CACHE, CT_SHARE, Config, Counter, Ct, CtBucket, CtKey, EGRESS, ENDPOINTS, Egress,
-    Endpoint, FIGURES, FlowWatch, IDENTITIES, IPCACHE, Ip, LINKS, Link, MAGLEV, MAPS, METRICS, Mac, MaglevRow, MapKind,
-    MapSpec, Metric, NAME_ENDPOINT, NAME_SERVICE, NAMES, NAT, NODE_ADDRS, NODE_OWN, Name, NameKey, NatFlow, NatKey,
-    Origin, POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow,
-    PrefixKey, ROUTE_MTU, Remote, RoutePrefix, RuleKey, SOURCES, SVC, ServiceFigures, SourcePrefix, Svc, SvcKey, TURNS,
-    UDP_ORIGIN, UdpOriginKey, WATCHES,
+    Endpoint, FIGURES, FlowWatch, GENERATIONS, IDENTITIES, IPCACHE, Ip, LINKS, Link, MAGLEV, MAPS, METRICS, Mac,
+    MaglevRow, MapKind, MapSpec, Metric, NAME_ENDPOINT, NAME_SERVICE, NAMES, NAT, NODE_ADDRS, NODE_OWN, Name, NameKey,
+    NatFlow, NatKey, Origin, POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, Peer, PodNetns, PolicyEpoch, PolicyPrefix,
+    PolicyRow, PrefixKey, ROUTE_MTU, Remote, RoutePrefix, RuleKey, SOURCES, SVC, ServiceFigures, SourcePrefix, Svc,
+    SvcKey, TURNS, UDP_ORIGIN, UdpOriginKey, WATCHES,
 };
 use skep_netmodel::ServiceTranslation;
 use skep_tables::{Dump, ServiceRow, decode_frontends, decode_services};
 
-use crate::attach::{LINK_CGROUP, LINK_TCX, LINK_XDP, TCX_EGRESS, TCX_INGRESS};
+use crate::attach::{AT_NETKIT, LINK_CGROUP, LINK_NETKIT, LINK_TCX, LINK_XDP, TCX_EGRESS, TCX_INGRESS, find};
 use crate::error::Context as _;
 use crate::mapped::MappedRows;
 use crate::pin::Pins;
@@ -147,28 +148,29 @@ impl Inspector {
     /// A map is not pinned, or has another layout than this version.
     pub fn open(pin_dir: &Path) -> Result<Self, Error> {
         let pins = Pins::new(pin_dir);
+        let generations = Arc::new(MappedRows::open(&pins, &GENERATIONS, true)?);
         let maps = Maps {
-            services: Table::new(pins.require_map(&SVC)?, SVC),
+            services: Table::new(pins.require_map(&SVC)?, SVC).cached(&generations),
             connections: Table::new(pins.require_map(&CONNECTIONS)?, CONNECTIONS),
             turns: Table::new(pins.require_map(&TURNS)?, TURNS),
-            sources: Table::new(pins.require_map(&SOURCES)?, SOURCES),
-            endpoints: Table::new(pins.require_map(&ENDPOINTS)?, ENDPOINTS),
+            sources: Table::new(pins.require_map(&SOURCES)?, SOURCES).cached(&generations),
+            endpoints: Table::new(pins.require_map(&ENDPOINTS)?, ENDPOINTS).cached(&generations),
             pod_netns: Table::new(pins.require_map(&POD_NETNS)?, POD_NETNS),
-            ipcache: Table::new(pins.require_map(&IPCACHE)?, IPCACHE),
-            nat: Table::new(pins.require_map(&NAT)?, NAT),
-            node_addresses: Table::new(pins.require_map(&NODE_ADDRS)?, NODE_ADDRS),
-            links: Table::new(pins.require_map(&LINKS)?, LINKS),
-            route_mtus: Table::new(pins.require_map(&ROUTE_MTU)?, ROUTE_MTU),
+            ipcache: Table::new(pins.require_map(&IPCACHE)?, IPCACHE).cached(&generations),
+            nat: Table::new(pins.require_map(&NAT)?, NAT).cached(&generations),
+            node_addresses: Table::new(pins.require_map(&NODE_ADDRS)?, NODE_ADDRS).cached(&generations),
+            links: Table::new(pins.require_map(&LINKS)?, LINKS).cached(&generations),
+            route_mtus: Table::new(pins.require_map(&ROUTE_MTU)?, ROUTE_MTU).cached(&generations),
             announced: Table::new(pins.require_map(&ANNOUNCED)?, ANNOUNCED),
-            egress: Table::new(pins.require_map(&EGRESS)?, EGRESS),
-            config: Table::new(pins.require_map(&CONFIG)?, CONFIG),
+            egress: Table::new(pins.require_map(&EGRESS)?, EGRESS).cached(&generations),
+            config: Table::new(pins.require_map(&CONFIG)?, CONFIG).cached(&generations),
             names: Table::new(pins.require_map(&NAMES)?, NAMES),
-            identities: Table::new(pins.require_map(&IDENTITIES)?, IDENTITIES),
-            blocks: Table::new(pins.require_map(&BLOCKS)?, BLOCKS),
-            policy: Table::new(pins.require_map(&POLICY)?, POLICY),
-            policy_state: Table::new(pins.require_map(&POLICY_STATE)?, POLICY_STATE),
-            ct: Table::new(pins.require_map(&CT)?, CT),
-            ct_cache: Table::new(pins.require_map(&CT_CACHE)?, CT_CACHE),
+            identities: Table::new(pins.require_map(&IDENTITIES)?, IDENTITIES).cached(&generations),
+            blocks: Table::new(pins.require_map(&BLOCKS)?, BLOCKS).cached(&generations),
+            policy: Table::new(pins.require_map(&POLICY)?, POLICY).cached(&generations),
+            policy_state: Table::new(pins.require_map(&POLICY_STATE)?, POLICY_STATE).cached(&generations),
+            ct: Table::new(pins.require_map(&CT)?, CT).cached(&generations),
+            ct_cache: Table::new(pins.require_map(&CT_CACHE)?, CT_CACHE).cached(&generations),
             ct_share: Table::new(pins.require_map(&CT_SHARE)?, CT_SHARE),
             metrics: Table::new(pins.require_map(&METRICS)?, METRICS),
             udp_origin: Table::new(pins.require_map(&UDP_ORIGIN)?, UDP_ORIGIN),
@@ -466,6 +468,7 @@ fn program_row(pin: &str, link: &sys::LinkInfo, info: &sys::ProgInfo) -> Program
             };
             (format!("tcx {direction}"), Some(link.target as u32), None)
         }
+        LINK_NETKIT => ("netkit peer".to_owned(), find(&AT_NETKIT, pin).map(|(ifindex, ..)| ifindex), None),
         LINK_XDP => ("xdp".to_owned(), Some(link.target as u32), None),
         kind => (format!("link type {kind}"), None, None),
     };

@@ -19,6 +19,7 @@ mod address;
 mod announce;
 mod attach;
 mod balance;
+mod capture;
 mod datapath;
 mod debug;
 mod endpoint;
@@ -53,6 +54,7 @@ mod xdp;
 
 pub use announce::{Gateway, Memberships};
 pub use balance::{Drift, Location, Open, OpenConnections, Suspects};
+pub use capture::{CapturedPacket, PacketCapture};
 pub use datapath::{Applied, Datapath};
 pub use debug::DebugLines;
 pub use endpoint::EndpointSpec;
@@ -68,7 +70,7 @@ pub use reconnect::reconnect_udp_sockets;
 pub use remote::RemoteRow;
 pub use skep_abi::{
     BackendKey, Be16, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowWatch, OVERLAY_VNI,
-    TUNNEL_PORT, WATCHED_SERVICES_MAX, WATCHES_MAX, reason_name,
+    SNAP_LEN_MAX, TUNNEL_PORT, WATCHED_SERVICES_MAX, WATCHES_MAX, reason_name,
 };
 pub use sockets::{RemovedBackend, UdpSocketId};
 pub use stack::NeighbourRow;

@@ -42,7 +42,7 @@ static OBJECTS: [Object; 10] = [
         ],
     ),
     ("sock_ops", object!("sock_ops"), &["sock_ops"]),
-    ("pod_egress", object!("pod_egress"), &["pod_egress"]),
+    ("pod_egress", object!("pod_egress"), &["pod_egress", "pod_netkit"]),
     ("pod_ingress", object!("pod_ingress"), &["pod_ingress"]),
     ("host_xdp", object!("host_xdp"), &["host_xdp"]),
     ("host_ingress", object!("host_ingress"), &["host_ingress"]),

@@ -2,7 +2,7 @@
 
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
 use std::ptr::NonNull;
-use std::sync::atomic::{Ordering, fence};
+use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use aya::Pod;
 use skep_abi::MapSpec;
@@ -79,6 +79,16 @@ impl<T: Pod> MappedRows<T> {
         // may be mixed, and any bytes are a valid row.
         let read = |row: u32| unsafe { self.rows.as_ptr().add(row as usize).read_volatile() };
         (0..len.min(self.len)).map(read).collect()
+    }
+}
+
+impl<T> MappedRows<T> {
+    /// A 64-bit word of the first row, by its offset in bytes. Programs may write it too.
+    pub(crate) fn word(&self, offset: usize) -> &AtomicU64 {
+        assert!(offset.is_multiple_of(8) && offset < size_of::<T>(), "the offset is that of a field");
+        // SAFETY: the word is within the mapping, which is aligned to a page and outlives the
+        // reference.
+        unsafe { AtomicU64::from_ptr(self.rows.as_ptr().byte_add(offset).cast()) }
     }
 }
 

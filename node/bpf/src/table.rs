@@ -3,12 +3,15 @@
 use std::io;
 use std::marker::PhantomData;
 use std::os::fd::{AsFd as _, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use aya::Pod;
 use skep_abi::MapSpec;
 use skep_tables::Full;
 
 use crate::error::Context as _;
+use crate::mapped::MappedRows;
 use crate::{Error, sys};
 
 /// Elements per call when a whole map is read.
@@ -19,6 +22,8 @@ const BATCH: usize = 4096;
 pub(crate) struct Table<K, V> {
     fd: OwnedFd,
     spec: MapSpec,
+    /// `GENERATIONS`, if programs cache decisions that depend on this map.
+    generations: Option<Arc<MappedRows<u64>>>,
     types: PhantomData<(K, V)>,
 }
 
@@ -27,7 +32,20 @@ impl<K: Pod + Default, V: Pod + Default> Table<K, V> {
     pub(crate) fn new(fd: OwnedFd, spec: MapSpec) -> Self {
         assert!(size_of::<K>() == spec.key_size as usize, "the key type matches the spec");
         assert!(size_of::<V>() == spec.value_size as usize, "the value type matches the spec");
-        Self { fd, spec, types: PhantomData }
+        Self { fd, spec, generations: None, types: PhantomData }
+    }
+
+    /// Makes each write end all entries of the programs' flow caches.
+    pub(crate) fn cached(self, generations: &Arc<MappedRows<u64>>) -> Self {
+        Self { generations: Some(Arc::clone(generations)), ..self }
+    }
+
+    /// Passes on the result of a write. A batch that failed may be partly written.
+    fn written<T>(&self, result: T) -> T {
+        if let Some(generations) = &self.generations {
+            generations.word(0).fetch_add(1, Ordering::SeqCst);
+        }
+        result
     }
 
     pub(crate) fn info(&self) -> Result<sys::MapInfo, Error> {
@@ -43,20 +61,20 @@ impl<K: Pod + Default, V: Pod + Default> Table<K, V> {
     }
 
     pub(crate) fn put(&self, key: &K, value: &V) -> Result<(), Error> {
-        sys::update(self.fd.as_fd(), key, value).or_else(|error| self.refused(error))
+        self.written(sys::update(self.fd.as_fd(), key, value)).or_else(|error| self.refused(error))
     }
 
     pub(crate) fn delete(&self, key: &K) -> Result<bool, Error> {
-        sys::delete(self.fd.as_fd(), key).context(|| self.what("delete from"))
+        self.written(sys::delete(self.fd.as_fd(), key)).context(|| self.what("delete from"))
     }
 
     pub(crate) fn put_all(&self, elements: &[(K, V)]) -> Result<(), Error> {
         let (keys, values): (Vec<K>, Vec<V>) = elements.iter().copied().unzip();
-        sys::update_batch(self.fd.as_fd(), &keys, &values).or_else(|error| self.refused(error))
+        self.written(sys::update_batch(self.fd.as_fd(), &keys, &values)).or_else(|error| self.refused(error))
     }
 
     pub(crate) fn delete_all(&self, keys: &[K]) -> Result<(), Error> {
-        sys::delete_batch(self.fd.as_fd(), keys).context(|| self.what("delete from"))
+        self.written(sys::delete_batch(self.fd.as_fd(), keys)).context(|| self.what("delete from"))
     }
 
     /// Reads all elements. If the map changes meanwhile, each element is from a different moment.

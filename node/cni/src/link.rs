@@ -8,11 +8,11 @@ use rtnetlink::packet_core::{DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST,
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope};
 use rtnetlink::packet_route::link::{
-    InfoData, InfoKind, InfoVeth, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage,
+    InfoData, InfoKind, InfoNetkit, InfoVeth, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage, NetkitMode,
 };
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteScope};
 use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
-use rtnetlink::{Handle, LinkIfb, LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder};
+use rtnetlink::{Handle, LinkIfb, LinkNetkit, LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder};
 use tokio::task::JoinHandle;
 
 use crate::mac::Mac;
@@ -25,14 +25,30 @@ pub(crate) struct Links {
     connection: JoinHandle<()>,
 }
 
-/// The properties of a new veth pair.
-pub(crate) struct VethPair<'a> {
+/// The properties of a pod's new pair of interfaces.
+pub(crate) struct Pair<'a> {
     pub(crate) host_ifname: &'a str,
     pub(crate) host_mac: Mac,
     pub(crate) pod_ifname: &'a str,
     pub(crate) pod_mac: Mac,
     pub(crate) pod_netns: &'a Netns,
     pub(crate) mtu: u32,
+    pub(crate) gso: GsoMax,
+}
+
+/// The largest buffers of segments that an interface accepts, in bytes. More than 64 KiB is BIG TCP.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct GsoMax {
+    v4: u32,
+    v6: u32,
+}
+
+impl GsoMax {
+    /// The sizes that exceed the default.
+    fn attributes(self) -> impl Iterator<Item = LinkAttribute> {
+        let both = [(self.v6, LinkAttribute::GsoMaxSize(self.v6)), (self.v4, LinkAttribute::GsoIpv4MaxSize(self.v4))];
+        both.into_iter().filter(|(size, _)| *size > 64 << 10).map(|(_, attribute)| attribute)
+    }
 }
 
 /// An interface as the kernel reports it.
@@ -41,6 +57,7 @@ pub(crate) struct Link {
     pub(crate) index: u32,
     pub(crate) name: String,
     pub(crate) mtu: u32,
+    pub(crate) gso: GsoMax,
     pub(crate) mac: Option<Mac>,
     /// Whether its packets have an Ethernet header, or no link-layer header at all.
     pub(crate) has_known_header: bool,
@@ -54,20 +71,27 @@ impl Links {
         Ok(Links { handle, connection: tokio::spawn(connection) })
     }
 
-    /// Creates both ends of a veth pair in one request, the pod's end directly in its namespace.
-    /// Neither end can be up before both exist.
-    pub(crate) async fn add_veth_pair(&self, pair: &VethPair<'_>) -> io::Result<()> {
-        let pod_end = rtnetlink::LinkMessageBuilder::<LinkUnspec>::new()
+    /// Creates both ends of a veth or netkit pair in one request, the pod's end directly in its
+    /// namespace. Neither end can be up before both exist.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::Unsupported`] if the kernel lacks that type.
+    pub(crate) async fn add_pair(&self, pair: &Pair<'_>, is_netkit: bool) -> io::Result<()> {
+        let end = |mac: Mac| [LinkAttribute::Address(mac.0.to_vec()), LinkAttribute::Mtu(pair.mtu)];
+        let mut pod_end = rtnetlink::LinkMessageBuilder::<LinkUnspec>::new()
             .name(pair.pod_ifname)
-            .address(pair.pod_mac.0.to_vec())
-            .mtu(pair.mtu)
             .setns_by_fd(pair.pod_netns.raw_fd())
             .build();
-        let message = LinkVeth::new(pair.host_ifname, pair.pod_ifname)
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(pod_end)))
-            .address(pair.host_mac.0.to_vec())
-            .mtu(pair.mtu)
-            .build();
+        pod_end.attributes.extend(end(pair.pod_mac).into_iter().chain(pair.gso.attributes()));
+        let mut message = if is_netkit {
+            let data = InfoData::Netkit(vec![InfoNetkit::Mode(NetkitMode::L2), InfoNetkit::Peer(pod_end)]);
+            LinkNetkit::new(pair.host_ifname, pair.pod_ifname, NetkitMode::L2).set_info_data(data).build()
+        } else {
+            LinkVeth::new(pair.host_ifname, pair.pod_ifname)
+                .set_info_data(InfoData::Veth(InfoVeth::Peer(pod_end)))
+                .build()
+        };
+        message.attributes.extend(end(pair.host_mac).into_iter().chain(pair.gso.attributes()));
         self.handle.link().add(message).execute().await.map_err(into_io)
     }
 
@@ -294,8 +318,8 @@ impl Links {
         }))
     }
 
-    /// The MTU of the default route's interface.
-    pub(crate) async fn uplink_mtu(&self) -> io::Result<Option<u32>> {
+    /// The default route's interface.
+    pub(crate) async fn uplink(&self) -> io::Result<Option<Link>> {
         let query = RouteMessageBuilder::<Ipv4Addr>::new().build();
         let routes: Vec<_> = self.handle.route().get(query).execute().try_collect().await.map_err(into_io)?;
         let default = routes.iter().find(|route| route.header.destination_prefix_length == 0);
@@ -306,7 +330,7 @@ impl Links {
                 .find_map(|one| if let RouteAttribute::Oif(index) = one { Some(*index) } else { None })
         });
         let Some(index) = index else { return Ok(None) };
-        Ok(self.list().await?.into_iter().find(|link| link.index == index).map(|link| link.mtu))
+        Ok(self.list().await?.into_iter().find(|link| link.index == index))
     }
 }
 
@@ -339,11 +363,21 @@ fn own_address(message: &AddressMessage) -> Option<IpAddr> {
 fn decode_link(message: &LinkMessage) -> Link {
     let has_known_header = matches!(message.header.link_layer_type, LinkLayerType::Ether | LinkLayerType::None);
     let index = message.header.index;
-    let mut link = Link { index, name: String::new(), mtu: 0, mac: None, has_known_header, is_veth: false };
+    let mut link = Link {
+        index,
+        name: String::new(),
+        mtu: 0,
+        gso: GsoMax::default(),
+        mac: None,
+        has_known_header,
+        is_veth: false,
+    };
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::IfName(name) => link.name.clone_from(name),
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
+            LinkAttribute::GsoMaxSize(size) => link.gso.v6 = *size,
+            LinkAttribute::GsoIpv4MaxSize(size) => link.gso.v4 = *size,
             LinkAttribute::LinkInfo(infos) => link.is_veth = infos.contains(&LinkInfo::Kind(InfoKind::Veth)),
             LinkAttribute::Address(bytes) => link.mac = bytes.as_slice().try_into().ok().map(Mac),
             _ => {}

@@ -5,6 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use ipnet::IpNet;
 use skep_netmodel::ServiceTranslation;
@@ -14,7 +15,7 @@ use crate::bandwidth::Bandwidth;
 use crate::cni;
 use crate::ipam::Pools;
 use crate::lease::{Attachment, AttachmentKey, Leases, PortMapping};
-use crate::link::{Link, Links, VethPair};
+use crate::link::{GsoMax, Link, Links, Pair};
 use crate::mac::Mac;
 use crate::netns::Netns;
 use crate::sysctl;
@@ -44,6 +45,8 @@ pub struct Options {
     pub mtu: Option<u32>,
     /// The number of bytes that a tunnel adds to each packet.
     pub mtu_overhead: u32,
+    /// Whether pods get netkit interfaces instead of veths, if the kernel has them.
+    pub netkit: bool,
     /// The node's network namespace. The default is that of the calling thread.
     pub netns: Option<PathBuf>,
 }
@@ -93,6 +96,9 @@ pub struct Network {
     pub(crate) links: Links,
     pub(crate) node_ips: Vec<IpAddr>,
     mtu: u32,
+    gso: GsoMax,
+    /// Cleared once the kernel has refused netkit.
+    netkit: AtomicBool,
     endpoints: Arc<dyn Endpoints>,
     state: Mutex<State>,
     published: watch::Receiver<Vec<Attachment>>,
@@ -124,13 +130,11 @@ impl Network {
         let v6 = options.pod_cidrs.iter().any(|range| range.addr().is_ipv6());
         node.run(move || sysctl::prepare_node(v6)).await.map_err(at("kernel settings"))?;
         let links = Links::connect(&node).await.map_err(at("netlink socket"))?;
-        let mtu = match options.mtu {
-            Some(mtu) => mtu,
-            None => {
-                uplink_mtu(&links, options.link.as_deref()).await.map_err(at("MTU of the uplink"))?
-                    - options.mtu_overhead
-            }
-        };
+        let uplink = uplink(&links, options.link.as_deref()).await.map_err(at("MTU of the uplink"))?;
+        let mtu =
+            options.mtu.unwrap_or_else(|| uplink.as_ref().map_or(MTU_DEFAULT, |link| link.mtu) - options.mtu_overhead);
+        // Pods use BIG TCP if the operator has enabled it on the uplink. Few kernels can tunnel it.
+        let gso = uplink.filter(|_| options.mtu_overhead == 0).map(|link| link.gso).unwrap_or_default();
         let lease_path = options.lease_file.clone();
         let all_links = links.list().await.map_err(at("interfaces"))?;
         let has_pods = all_links.iter().any(|link| link.name.starts_with(HOST_PREFIX));
@@ -142,7 +146,8 @@ impl Network {
         let state = State { pools, leases, published: sender };
         state.publish();
         let state = Mutex::new(state);
-        let network = Network { node, links, node_ips: options.node_ips, mtu, endpoints, state, published };
+        let (node_ips, netkit) = (options.node_ips, AtomicBool::new(options.netkit));
+        let network = Network { node, links, node_ips, mtu, gso, netkit, endpoints, state, published };
         network.adopt().await.map_err(at("interfaces of an earlier daemon"))?;
         Ok(network)
     }
@@ -319,15 +324,26 @@ impl Network {
         if let Some(link) = links.get(&host_ifname).await.map_err(failed("link"))? {
             links.delete(link.index).await.map_err(failed("stale interface"))?;
         }
-        let pair = VethPair {
+        let pair = Pair {
             host_ifname: &host_ifname,
             host_mac: attachment.host_mac,
             pod_ifname: &attachment.ifname,
             pod_mac: attachment.pod_mac,
             pod_netns: netns,
             mtu: attachment.mtu,
+            gso: self.gso,
         };
-        links.add_veth_pair(&pair).await.map_err(failed("veth pair"))?;
+        // The `bandwidth` plugin accepts only a veth.
+        let is_netkit = self.netkit.load(Ordering::Relaxed) && bandwidth == Bandwidth::default();
+        match links.add_pair(&pair, is_netkit).await {
+            Err(error) if is_netkit && error.kind() == io::ErrorKind::Unsupported => {
+                tracing::warn!(%error, "the kernel has no netkit; pods get veths");
+                self.netkit.store(false, Ordering::Relaxed);
+                links.add_pair(&pair, false).await
+            }
+            added => added,
+        }
+        .map_err(failed("interface pair"))?;
         let link = links.get(&host_ifname).await.map_err(failed("link"))?;
         let index = link.ok_or_else(|| failed("link")(io::ErrorKind::NotFound.into()))?.index;
         self.attach_host_end(links, attachment, index).await.map_err(failed("interface on the node"))?;
@@ -453,13 +469,13 @@ pub(crate) const fn gateway(address: IpAddr) -> IpAddr {
 }
 
 /// The MTU of the node's interface, or of the default route's interface.
-async fn uplink_mtu(links: &Links, link: Option<&str>) -> io::Result<u32> {
-    if let Some(name) = link
+async fn uplink(links: &Links, name: Option<&str>) -> io::Result<Option<Link>> {
+    if let Some(name) = name
         && let Some(link) = links.get(name).await?
     {
-        return Ok(link.mtu);
+        return Ok(Some(link));
     }
-    Ok(links.uplink_mtu().await?.unwrap_or(MTU_DEFAULT))
+    links.uplink().await
 }
 
 /// Sets up loopback, addresses, neighbours, default routes and bandwidth limits inside the pod.

@@ -84,6 +84,7 @@ impl NodeNetwork {
             lease_file: self.options.state_dir.join("cni/leases.json"),
             mtu: None,
             mtu_overhead: overhead,
+            netkit: self.options.netkit,
             netns: None,
         };
         let network = Arc::new(Network::open(network, Arc::clone(&links) as Arc<_>).await?);

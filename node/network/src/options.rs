@@ -44,6 +44,8 @@ pub struct Options {
     pub xdp: Xdp,
     /// Where connections to Services are translated, for pods that do not choose.
     pub service_translation: ServiceTranslation,
+    /// Whether pods get netkit interfaces, if the kernel has them.
+    pub netkit: bool,
     /// Whether packets from pods leave the cluster with the node's address as their source.
     pub masquerade: bool,
     /// Prefixes to which packets are not masqueraded.

@@ -82,6 +82,8 @@ pub struct Options {
     pub xdp: Xdp,
     /// Where connections to Services are translated, for pods that do not choose.
     pub service_translation: ServiceTranslation,
+    /// Whether pods get netkit interfaces, if the kernel has them.
+    pub netkit: bool,
     /// Whether packets from pods leave the cluster with the node's address as their source.
     pub masquerade: bool,
     /// Prefixes outside the cluster that can route to pod addresses. Packets to them are not
@@ -145,6 +147,7 @@ impl Default for Options {
             routing: RoutingMode::Native,
             xdp: Xdp::default(),
             service_translation: ServiceTranslation::default(),
+            netkit: false,
             masquerade: true,
             masquerade_except: Vec::new(),
             eviction: EvictionOptions::default(),
@@ -246,6 +249,7 @@ impl Options {
             routing: self.routing,
             xdp: self.xdp,
             service_translation: self.service_translation,
+            netkit: self.netkit,
             masquerade: self.masquerade,
             masquerade_except: self.masquerade_except.clone(),
             teardown: self.teardown,

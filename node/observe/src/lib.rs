@@ -33,7 +33,7 @@ pub use client::{ClientError, connect};
 pub use explain::{ExplainError, FindPod, explain, full_name, port_name};
 pub use nouns::{Query, get};
 pub use service::{Bgp, InspectService};
-pub use skep_bpf::{Inspector, Surroundings, pin_dir};
+pub use skep_bpf::{CapturedPacket, Inspector, SNAP_LEN_MAX, Surroundings, pin_dir};
 pub use skep_tables::Difference;
 pub use timing::Timing;
 pub use verify::Verify;

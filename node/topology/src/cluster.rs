@@ -41,6 +41,8 @@ pub struct Setup {
     pub listed: Vec<IpNet>,
     /// Where packets from outside to other nodes are forwarded.
     pub xdp: Xdp,
+    /// Whether pods get netkit interfaces, if the kernel has them.
+    pub netkit: bool,
     /// Source ports for masquerading; `None` for the default.
     pub ports: Option<std::ops::RangeInclusive<u16>>,
     /// Annotations of each node's first pod.
@@ -139,6 +141,7 @@ impl Default for Setup {
             over_ipv6: false,
             listed: Vec::new(),
             xdp: Xdp::default(),
+            netkit: false,
             ports: None,
             annotations: Vec::new(),
         }
@@ -245,6 +248,7 @@ impl Member {
             lease_file: dir.join(&name).join("leases.json"),
             mtu: None,
             mtu_overhead: overhead,
+            netkit: setup.netkit,
             netns: Some(netns.path()),
         };
         let endpoints: Arc<dyn Endpoints> = Arc::clone(&shared) as _;

@@ -35,7 +35,10 @@ pub fn forget_flows(pin_dir: &Path) -> io::Result<()> {
     let at = std::ptr::from_mut(&mut key) as u64;
     loop {
         match bpf(BPF_MAP_GET_NEXT_KEY, &Attr { first, key: 0, next: at }) {
-            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => return Ok(()),
+            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {
+                crate::flush_flow_caches(pin_dir);
+                return Ok(());
+            }
             found => found?,
         };
         match bpf(BPF_MAP_DELETE_ELEM, &Attr { first, key: at, next: 0 }) {

@@ -6,8 +6,9 @@ use std::io;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use skep_abi::MapSpec;
+use skep_abi::{GENERATIONS, MapSpec};
 
 const MAP_UPDATE: libc::c_int = 2;
 const MAP_DELETE: libc::c_int = 3;
@@ -62,6 +63,17 @@ pub fn delete_element<K>(pin_dir: &Path, map: &MapSpec, key: &K) -> io::Result<(
     assert!(size_of::<K>() == map.key_size as usize);
     let fd = open(&pin_dir.join("maps").join(map.name))?;
     bpf(MAP_DELETE, &[fd.as_raw_fd() as u64, std::ptr::from_ref(key) as u64, 0]).map(drop)
+}
+
+/// Ends all entries of the programs' flow caches, so that the next packet sees a change of the routes,
+/// or of a map that was written here.
+///
+/// # Panics
+/// The node has no such map.
+pub fn flush_flow_caches(pin_dir: &Path) {
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    let unused = NEXT.fetch_add(1, Ordering::Relaxed) << 20;
+    write_element(pin_dir, &GENERATIONS, &0u32, &unused).expect("the map is pinned");
 }
 
 /// Detaches the program of a pinned link, for example `pod_7`.

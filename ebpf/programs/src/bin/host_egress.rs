@@ -6,16 +6,16 @@
 #![no_main]
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
-use skep_abi::{PROTO_UDP, REASON_UNKNOWN_PORT};
+use skep_abi::{PROTO_UDP, REASON_UNKNOWN_PORT, TcProgram};
 use skep_logic::{Malformed, is_service_address};
 use skep_programs::{
     DropReason, Kernel, Skb, TcVerdict, avoid_host_collision, egress, endpoint, has_tunnel_port, is_of_stack,
-    is_of_vlan, masquerade, note_refusal, remote, reverse, run_tc,
+    is_of_vlan, masquerade, note_refusal, remote, reverse, run_tc, with_flow_cache,
 };
 
 #[classifier]
 pub fn host_egress(ctx: TcContext) -> i32 {
-    run_tc(&ctx, translate)
+    run_tc(&ctx, TcProgram::HostEgress, |skb| with_flow_cache(skb, translate))
 }
 
 #[inline(always)]

@@ -5,14 +5,15 @@
 #![no_main]
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
-use skep_abi::PROTO_ICMPV6;
+use skep_abi::{PROTO_ICMPV6, TcProgram};
 use skep_programs::{
     DropReason, Skb, TcVerdict, answer_neighbour, has_hidden_packet, is_misplaced, is_of_vlan, receive, run_tc,
+    with_flow_cache,
 };
 
 #[classifier]
 pub fn host_ingress(ctx: TcContext) -> i32 {
-    run_tc(&ctx, read)
+    run_tc(&ctx, TcProgram::HostIngress, |skb| with_flow_cache(skb, read))
 }
 
 #[inline(always)]

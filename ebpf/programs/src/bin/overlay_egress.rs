@@ -6,11 +6,12 @@
 #![no_main]
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
+use skep_abi::TcProgram;
 use skep_programs::{DropReason, Skb, TcVerdict, avoid_host_collision, reverse, run_tc};
 
 #[classifier]
 pub fn overlay_egress(ctx: TcContext) -> i32 {
-    run_tc(&ctx, translate)
+    run_tc(&ctx, TcProgram::OverlayEgress, translate)
 }
 
 #[inline(always)]

@@ -4,12 +4,13 @@
 #![no_main]
 
 use aya_ebpf::{bindings::__sk_buff, macros::classifier, programs::TcContext};
+use skep_abi::TcProgram;
 use skep_logic::Frame;
-use skep_programs::{DropReason, Skb, TcVerdict, config, is_release, may_tunnel, receive, run_tc};
+use skep_programs::{DropReason, Skb, TcVerdict, config, is_release, may_tunnel, receive, run_tc, with_flow_cache};
 
 #[classifier]
 pub fn overlay_ingress(ctx: TcContext) -> i32 {
-    run_tc(&ctx, deliver)
+    run_tc(&ctx, TcProgram::OverlayIngress, deliver)
 }
 
 #[inline(always)]
@@ -20,7 +21,7 @@ fn deliver(skb: &Skb) -> Result<TcVerdict, DropReason> {
     match check_sender(skb.raw(), frame, config.vni) {
         Sender::Valid => {
             skb.set_packet_host()?;
-            receive(skb, frame)
+            with_flow_cache(skb, |skb| receive(skb, frame))
         }
         Sender::WrongId => Err(DropReason::TunnelId),
         Sender::WrongSource => Err(DropReason::TunnelSource),

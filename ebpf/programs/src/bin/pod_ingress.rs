@@ -5,12 +5,12 @@
 #![no_main]
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
-use skep_abi::EP_TRANSLATED;
+use skep_abi::{EP_TRANSLATED, TcProgram};
 use skep_programs::{DropReason, Skb, TcVerdict, endpoint, may_enter, reverse, run_tc};
 
 #[classifier]
 pub fn pod_ingress(ctx: TcContext) -> i32 {
-    run_tc(&ctx, admit)
+    run_tc(&ctx, TcProgram::PodIngress, admit)
 }
 
 #[inline(always)]

@@ -31,6 +31,7 @@ fn main() -> ExitCode {
 fn in_netns() -> Result<(), Failed> {
     let netns = Netns::create(&format!("skep-test-net-{}", std::process::id()))?;
     netns.ip(&["addr", "add", &format!("{NODE_IP}/32"), "dev", "lo"])?;
+    netns.ip(&["link", "add", "uplink", "gso_max_size", "100000", "type", "veth", "peer", "name", "switch"])?;
     netns.enter(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
@@ -99,6 +100,10 @@ async fn pods() {
     node::remove_sandbox(&client, &a).await;
     assert_eq!(daemon.network.attachments().await.len(), 1);
     assert_eq!(host_links(), 1);
+    let in_pod = format!("--net={}", daemon.network.attachments().await[0].netns.display());
+    let shown = Command::new("nsenter").args([&in_pod, "ip", "-details", "link", "show", "eth0"]).output().unwrap();
+    let shown = String::from_utf8(shown.stdout).unwrap();
+    assert!(shown.contains("gso_max_size 100000"), "pods inherit BIG TCP from the uplink: {shown}");
     let (_, c_ip) = node::sandbox(&place, &client, "c").await;
     assert_eq!(c_ip, "10.99.0.3", "an address just released comes last");
 

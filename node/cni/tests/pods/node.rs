@@ -77,10 +77,11 @@ impl Daemon {
         let options = Options {
             pod_cidrs: vec!["10.99.0.0/28".parse().unwrap(), "fd00:99::/64".parse().unwrap()],
             node_ips: vec![NODE_IP.parse().unwrap()],
-            link: None,
+            link: Some("uplink".to_owned()),
             lease_file: place.state_dir.join("cni/leases.json"),
             mtu: None,
             mtu_overhead: 0,
+            netkit: false,
             netns: None,
         };
         let network = Arc::new(Network::open(options, recorder.clone()).await.unwrap());

@@ -2,9 +2,12 @@
 
 use anyhow::Result;
 use nix::sys::signal::Signal;
+use pcap_file::pcapng::blocks::enhanced_packet::EnhancedPacketOption;
+use pcap_file::pcapng::blocks::opt_common::CommonOption;
+use pcap_file::pcapng::{Block, PcapNgReader};
 use skep_e2e::{Lines, TestCluster};
 
-use crate::{ask, serve_echo, wait_for_agreement};
+use crate::{ask, run_script, serve_echo, wait_for_agreement};
 
 #[test]
 fn tables_are_read_from_the_kernel_also_without_the_daemon() -> Result<()> {
@@ -26,6 +29,8 @@ fn tables_are_read_from_the_kernel_also_without_the_daemon() -> Result<()> {
     assert!(counted.contains(r#""open": 0"#), "{counted}");
     let alive: serde_json::Value = serde_json::from_str(&counted.replace(r#""open": 0"#, r#""open": null"#))?;
     every_noun_answers(&test)?;
+    a_service_is_captured(&test)?;
+    pods_that_come_and_go_are_no_difference(&test)?;
     test.cluster.process().signal(Signal::SIGSTOP)?;
     let stopped: serde_json::Value = serde_json::from_str(&test.cluster.skep_net(&get)?)?;
     assert_eq!(alive, stopped, "a daemon that accepts connections and never answers is like a dead one");
@@ -37,6 +42,49 @@ fn tables_are_read_from_the_kernel_also_without_the_daemon() -> Result<()> {
     let wrong = test.cluster.skep_net(&["service", "get", "default/none"]).unwrap_err().to_string();
     assert!(wrong.contains("default/none"), "{wrong}");
     Ok(())
+}
+
+fn a_service_is_captured(test: &TestCluster) -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("echo.pcapng").display().to_string();
+    for (args, error) in [(&[][..], "pass one of --pod"), (&["--pod", "none"], "no pod default/none")] {
+        let found = test.cluster.skep_net(&[&["capture", "--file", &file], args].concat()).unwrap_err().to_string();
+        assert!(found.contains(error), "{found}");
+    }
+    std::thread::scope(|scope| {
+        let capture =
+            scope.spawn(|| test.cluster.skep_net(&["capture", "--service", "echo", "--count", "6", "--file", &file]));
+        test.wait_until("the capture to end", || ask(test).is_ok() && capture.is_finished())?;
+        capture.join().unwrap()
+    })?;
+    let (mut reader, mut comments) = (PcapNgReader::new(std::fs::File::open(file)?)?, Vec::new());
+    while let Some(block) = reader.next_block() {
+        if let Block::EnhancedPacket(packet) = block?.0
+            && let [EnhancedPacketOption::Common(CommonOption::Comment(comment))] = &packet.options[..]
+        {
+            comments.push(comment.to_string());
+        }
+    }
+    assert_eq!(comments.len(), 6);
+    comments.sort();
+    comments.dedup();
+    assert_eq!(comments, ["pod_egress: passed (pod_to_stack)", "pod_ingress: passed"]);
+    Ok(())
+}
+
+fn pods_that_come_and_go_are_no_difference(test: &TestCluster) -> Result<()> {
+    (0..3).try_for_each(|number| run_script(test, &format!("short-{number}"), "Never", "true"))?;
+    let is_done = || -> Result<bool> {
+        let ended = test.cluster.kubectl(&["get", "pods", "--field-selector=status.phase=Succeeded", "-o", "name"])?;
+        Ok(ended.lines().count() == 3 && !test.cluster.skep_net(&["endpoint", "list"])?.contains("short-"))
+    };
+    std::thread::scope(|scope| {
+        let pods = scope.spawn(|| test.wait_until("the pods to end", || is_done().unwrap_or(false)));
+        while !pods.is_finished() {
+            test.cluster.skep_net(&["verify"])?;
+        }
+        pods.join().unwrap()
+    })
 }
 
 fn every_noun_answers(test: &TestCluster) -> Result<()> {

@@ -25,6 +25,7 @@ mod ingress;
 mod inspect;
 mod jobs;
 mod kinds;
+mod lab;
 mod layer2;
 mod monitoring;
 mod node;

@@ -15,8 +15,9 @@ use crate::reordering::enter_at;
 
 const GSO_MAX_SIZE: u32 = 180_000;
 
-/// Raises the GSO limits of an interface. Older versions of `ip` cannot set that of IPv4.
-fn allow_big_packets(netns: &Netns, link: &str) {
+/// Raises the GSO limits of an interface. Older versions of `ip` cannot set that of IPv4. False if the
+/// kernel refuses.
+fn allow_big_packets(netns: &Netns, link: &str) -> bool {
     const IFLA_GSO_MAX_SIZE: u32 = 41;
     const IFLA_GSO_IPV4_MAX_SIZE: u32 = 63;
     let set = || {
@@ -28,10 +29,10 @@ fn allow_big_packets(netns: &Netns, link: &str) {
         send(netlink.as_raw_fd(), &request, MsgFlags::empty()).unwrap();
         let mut answer = [0; 128];
         recv(netlink.as_raw_fd(), &mut answer, MsgFlags::empty()).unwrap();
-        assert_eq!(answer[16..20], [0; 4], "the kernel refuses BIG TCP on {link}");
+        answer[16..20] == [0; 4]
     };
-    netns.enter(set).unwrap();
     write_sysctl(netns, "net/ipv4/tcp_min_tso_segs", "100").unwrap();
+    netns.enter(set).unwrap()
 }
 
 /// Exchanges data until the client has seen a packet of more than 64 KiB.
@@ -51,13 +52,12 @@ fn carries_big_packets(client: &Netns, mut stream: TcpStream) {
 fn big_tcp_packets_are_forwarded_and_translated() {
     for routing in [Native, Vxlan] {
         let cluster = Cluster::new(&Setup { routing, ..Setup::default() });
-        allow_big_packets(&cluster.outside, LINK);
+        if routing == Vxlan && !cluster.nodes.iter().all(|node| allow_big_packets(&node.netns, skep_cni::OVERLAY)) {
+            return eprintln!("only native routing was tested: this kernel, like Linux 6.12, has no BIG TCP for VXLAN");
+        }
+        assert!(allow_big_packets(&cluster.outside, LINK));
         for node in &cluster.nodes {
-            allow_big_packets(&node.netns, LINK);
-            if routing == Vxlan {
-                allow_big_packets(&node.netns, skep_cni::OVERLAY);
-            }
-            allow_big_packets(&node.pods[0].netns, "eth0");
+            assert!(allow_big_packets(&node.netns, LINK) && allow_big_packets(&node.pods[0].netns, "eth0"));
             serve(node, &[cluster.pod(0, 0)], false);
         }
         enter_at(&cluster, 1);

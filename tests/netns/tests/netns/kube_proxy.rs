@@ -26,10 +26,9 @@ const QUIET_TICKS: u32 = 3;
 
 #[test]
 fn services_differ_from_those_of_kube_proxy_only_as_listed() {
-    if let Some(binary) = std::env::var_os("SKEP_KUBE_PROXY") {
-        std::fs::write(ANSWERS, peer::record(&binary)).unwrap();
-    }
-    let recorded = decode(&std::fs::read_to_string(ANSWERS).unwrap());
+    let fresh = std::env::var_os("SKEP_KUBE_PROXY").map(|binary| peer::record(&binary));
+    fresh.iter().for_each(|answers| std::fs::write(ANSWERS, answers).unwrap());
+    let recorded = decode(fresh.as_deref().unwrap_or(include_str!("kube_proxy/answers.txt")));
     let expected = with_differences(recorded.clone());
     let mut wrong = Table::new();
     for routing in ["native", "vxlan"] {

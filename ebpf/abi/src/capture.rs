@@ -1,0 +1,76 @@
+//! Packet capture, for `skep net capture`.
+
+use crate::Be16;
+
+/// The most bytes of a packet that are captured.
+pub const SNAP_LEN_MAX: usize = 2_048;
+
+/// The only row of `CAPTURE`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Capture {
+    /// The end of the capture, by the monotonic clock; 0 if there is none. The reader renews it, so
+    /// a capture ends soon after its reader was killed.
+    pub until_ns: u64,
+    /// Packets that did not fit into `PACKETS`.
+    pub lost: u64,
+    /// Bytes to keep of each packet, up to [`SNAP_LEN_MAX`].
+    pub snap_len: u32,
+    /// A port that one end must have; 0 is any.
+    pub port: Be16,
+    /// Zero.
+    pub pad: [u8; 2],
+}
+
+/// The start of an element of `PACKETS`. The frame follows, from its Ethernet header.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PacketHeader {
+    /// The monotonic clock.
+    pub time_ns: u64,
+    /// The numbers of the metrics that the program counted, one in each byte, the last lowest.
+    pub counted: u64,
+    /// The interface at which the program ran.
+    pub ifindex: u32,
+    /// The frame's length in bytes.
+    pub len: u32,
+    /// The program's `tcx_action_base`.
+    pub verdict: i32,
+    /// A [`TcProgram`].
+    pub program: u8,
+    /// A [`Stage`].
+    pub stage: u8,
+    /// Zero.
+    pub pad: [u8; 2],
+}
+
+/// When a packet was captured.
+#[repr(u8)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// Before the program, which did not translate it.
+    Only,
+    /// Before the program translated it, or replaced it by an answer.
+    Before,
+    /// After that.
+    After,
+}
+
+/// The programs that capture packets.
+#[repr(u8)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the programs' names")]
+pub enum TcProgram {
+    PodEgress,
+    PodIngress,
+    HostIngress,
+    HostEgress,
+    OverlayIngress,
+    OverlayEgress,
+}
+
+impl TcProgram {
+    /// The names, by number.
+    pub const NAMES: [&str; 6] =
+        ["pod_egress", "pod_ingress", "host_ingress", "host_egress", "overlay_ingress", "overlay_egress"];
+}
