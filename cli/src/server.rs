@@ -193,11 +193,9 @@ async fn serve(args: &Args, outside: TcpSocket, manager: Option<crate::systemd::
     let options = args.options(args.store_listen)?;
     let (advertise, kubeconfig) = (options.advertise, args.kubeconfig());
     let server = format!("https://{}", outside.local_addr()?);
-    anyhow::ensure!(
-        args.netns.is_some() || !args.listen.ip().is_unspecified() || args.listen.port() != advertise.port(),
-        "--listen {} includes {advertise}, where the server listens for nodes and remote users: remove --listen",
-        args.listen
-    );
+    if args.netns.is_none() {
+        settings::ensure_distinct(args.listen, advertise)?;
+    }
     let sockets = vec![settings::bind(advertise)?, outside];
     if let Some(name) = &args.user {
         user::switch_to(name, &options).with_context(|| format!("--user {name}"))?;

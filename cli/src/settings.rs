@@ -627,6 +627,17 @@ pub(crate) fn bind(address: SocketAddr) -> Result<TcpSocket> {
     socket.and_then(bind).with_context(|| cannot_listen(address))
 }
 
+/// Two sockets that do not listen yet can be bound to one address. The server would only fail once
+/// it has joined its cluster.
+pub(crate) fn ensure_distinct(listen: SocketAddr, advertise: SocketAddr) -> Result<()> {
+    if listen == advertise || (listen.ip().is_unspecified() && listen.port() == advertise.port()) {
+        bail!(
+            "--listen {listen} includes {advertise}, where the server listens for nodes and remote users: remove --listen"
+        );
+    }
+    Ok(())
+}
+
 fn cannot_listen(address: SocketAddr) -> String {
     format!("listen on {address}: choose another address with --listen, or stop the process that uses it (ss -ltnp)")
 }
@@ -661,6 +672,14 @@ pub(crate) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> 
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_two_addresses_of_the_api_must_not_overlap() {
+        let is_ok =
+            |listen: &str| listen.parse().is_ok_and(|it| ensure_distinct(it, ([192, 0, 2, 1], 6443).into()).is_ok());
+        let all = ["127.0.0.1:6443", "0.0.0.0:6444", "192.0.2.1:6443", "0.0.0.0:6443", "[::]:6443"];
+        assert_eq!(all.map(is_ok), [true, true, false, false, false]);
+    }
 
     #[test]
     fn durations_have_a_unit() {

@@ -72,8 +72,10 @@ async fn up(args: &Args, outside: TcpSocket) -> Result<()> {
     let advertise = SocketAddr::from((own, args.api_port));
     let server = format!("https://{}", outside.local_addr()?);
 
-    let mut sockets = vec![settings::bind(advertise)?];
-    sockets.push(outside);
+    if args.netns.is_none() {
+        settings::ensure_distinct(args.listen, advertise)?;
+    }
+    let sockets = vec![settings::bind(advertise)?, outside];
     let names = vec![format!("kubernetes.default.svc.{}", node.cluster_domain)];
     let mut control = args.cluster.control_plane(state_dir, advertise, names)?;
     control.without.dns = !node.serve_dns;

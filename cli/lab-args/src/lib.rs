@@ -155,8 +155,8 @@ pub struct Dispatch {
 /// Benchmark the Services of any Kubernetes cluster, whatever implements them.
 ///
 /// Measures latency, rates, throughput, the time until a change takes effect, and failures during a
-/// rollout. It asks before it creates a namespace with pods and Services, and deletes it at the end.
-/// The pods need IPv4, and access to the API server.
+/// rollout. It asks before it creates a namespace with pods and Services, and deletes it at the
+/// end. The pods need IPv4, and access to the API server.
 #[derive(clap::Args)]
 #[command(after_help = "\
 Examples:

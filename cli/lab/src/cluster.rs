@@ -7,14 +7,15 @@ mod api;
 mod objects;
 pub(crate) mod pod;
 
-use std::io::{BufRead as _, IsTerminal as _};
+use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::net::Ipv4Addr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use http::Method;
 use serde_json::{Value, json};
-use skep_benchmark::{Host, Journal, Plot, PlotKind, Results, Turns, World, settings};
+use skep_benchmark::{Host, Plot, PlotKind, Results, Turns, World, settings};
 use skep_guard::stop_on_signals;
 use skep_lab_args::Cluster;
 
@@ -23,6 +24,7 @@ use self::objects::{LABEL, ROLLOUT, ROLLOUT_REPLICAS};
 use self::pod::{DIRECT, Job, Target};
 
 const NAMESPACES: &str = "/api/v1/namespaces";
+const PREFIX: &str = "skep-bench-";
 /// The server pods, each with a Service of the same name: on the client's node, and on another.
 const PATHS: [&str; 2] = ["same-node", "other-node"];
 /// Reasons of a waiting container that need the user's action.
@@ -37,9 +39,10 @@ const FATAL: [&str; 5] =
 pub(crate) fn run(args: &Cluster) -> Result<Option<Results>> {
     let api = Api::connect(args.kubeconfig.as_deref(), args.context.clone(), Duration::from_secs(args.timeout))?;
     let leftovers = api.list(&format!("{NAMESPACES}?labelSelector={}%3D{}", LABEL.0, LABEL.1))?;
-    let leftovers: Vec<&str> = leftovers.iter().map(name).collect();
+    let leftovers: Vec<&str> = leftovers.iter().map(name).filter(|name| name.starts_with(PREFIX)).collect();
     let Some(image) = &args.image else {
-        eprintln!("{} namespaces of earlier runs at {}", leftovers.len(), api.server);
+        eprintln!("Namespaces of runs at {}, which may still be active: [{}]", api.server, leftovers.join(", "));
+        ensure!(leftovers.is_empty() || args.yes || confirm()?, "nothing was deleted");
         return leftovers.iter().try_for_each(|namespace| remove(&api, namespace)).map(|()| None);
     };
     ensure!(
@@ -48,16 +51,18 @@ pub(crate) fn run(args: &Cluster) -> Result<Option<Results>> {
         leftovers.join(", ")
     );
     let nodes = choose_nodes(api.list("/api/v1/nodes")?, &args.nodes)?;
-    let namespace = format!("skep-bench-{:05x}", Turns::seed() & 0xf_ffff);
+    let namespace = format!("{PREFIX}{:05x}", Turns::seed() & 0xf_ffff);
     let mut sizes = args.services.clone();
     sizes.sort_unstable();
     sizes.dedup();
     let run = Run { api: &api, args, image, namespace: &namespace, nodes: &nodes, sizes: &sizes };
     eprintln!("{}", run.plan());
     ensure!(args.yes || confirm()?, "nothing was created");
-    let journal = Journal::create(&args.out, run.describe()?)?;
+    let results = run.describe()?;
+    std::fs::create_dir_all(&args.out).with_context(|| format!("--out: create {}", args.out.display()))?;
     stop_on_signals()?;
-    let measured = run.measure(journal);
+    // Progress lines panic if their pipe is closed, as when Ctrl-C has also ended `tee`.
+    let measured = catch_unwind(AssertUnwindSafe(|| run.measure(results))).unwrap_or_else(|_| Err(anyhow!("panicked")));
     match (measured, remove(&api, &namespace)) {
         (Err(error), Err(removal)) => bail!("{error:#}\n{removal:#}"),
         (measured, removed) => removed.and(measured).map(Some),
@@ -83,8 +88,9 @@ impl Run<'_> {
              * {} server pods and a client pod from {image}, on {}\n  \
              * up to {most} more Services, each with an EndpointSlice of {} unused addresses in 198.18.0.0/15\n  \
              * a Role with which the client changes Services, EndpointSlices and a Deployment there\n\
-             Every node's service proxy will program these Services, and the client saturates one CPU and the\n\
-             link between the nodes for short turns. The namespace is deleted at the end, also after Ctrl-C.",
+             The Services take addresses of the cluster's Service CIDR, and every node will program them. The client\n\
+             saturates one CPU and the link between the nodes for short turns.\n\
+             The namespace is deleted at the end, also after Ctrl-C.",
             api.server,
             nodes.len() + ROLLOUT_REPLICAS,
             nodes.join(" and "),
@@ -137,7 +143,7 @@ impl Run<'_> {
         Ok(results)
     }
 
-    fn measure(&self, mut journal: Journal) -> Result<Results> {
+    fn measure(&self, mut results: Results) -> Result<Results> {
         let Self { api, namespace, image, args, .. } = self;
         let metadata = json!({"name": namespace, "labels": {LABEL.0: LABEL.1}});
         api.send(
@@ -164,11 +170,15 @@ impl Run<'_> {
                 world.skip("", "other-node: only one node takes part");
             }
             let Cluster { rounds, rate, timeout, .. } = **args;
-            let (namespace, seed) = ((*namespace).to_owned(), journal.results().seed);
+            let (namespace, seed) = ((*namespace).to_owned(), results.seed);
             let job = Job { namespace, targets: targets.clone(), rollout, rounds, rate, timeout, seed, world };
-            journal.add(self.run_client(&format!("client-{services}"), node, &job)?)?;
+            results.add(self.run_client(&format!("client-{services}"), node, &job)?);
+            if self.sizes.last() == Some(&services) {
+                results.end();
+            }
+            results.write(&args.out.join("results.json"))?;
         }
-        Ok(journal.finish()?)
+        Ok(results)
     }
 
     fn start_server(&self, path: &str, node: &str) -> Result<Target> {
@@ -250,7 +260,7 @@ fn confirm() -> Result<bool> {
 
 /// Deletes a namespace, and waits until it is gone.
 fn remove(api: &Api, namespace: &str) -> Result<()> {
-    eprintln!("deleting namespace {namespace}");
+    let _closed = writeln!(std::io::stderr(), "deleting namespace {namespace}");
     api.delete(&format!("{NAMESPACES}/{namespace}"))
         .with_context(|| format!("namespace {namespace} may be left: remove it with `skep bench cluster --cleanup`"))
 }

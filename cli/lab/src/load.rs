@@ -42,8 +42,8 @@ pub(crate) type Figure = (&'static str, Unit, f64);
 
 /// Where clients and servers run.
 pub(crate) trait Host: Sync {
-    /// Whether they may choose their CPU.
-    const PINS: bool;
+    /// Whether they may choose their CPU, and the network loses no packets.
+    const IS_DEDICATED: bool;
 
     /// Runs code with the host's network.
     fn enter<T: Send>(&self, f: impl FnOnce() -> T + Send) -> Result<T>;
@@ -53,7 +53,7 @@ pub(crate) trait Host: Sync {
 }
 
 impl Host for Netns {
-    const PINS: bool = true;
+    const IS_DEDICATED: bool = true;
 
     fn enter<T: Send>(&self, f: impl FnOnce() -> T + Send) -> Result<T> {
         Netns::enter(self, f)
@@ -68,7 +68,7 @@ impl Host for Netns {
 pub(crate) struct OwnHost;
 
 impl Host for OwnHost {
-    const PINS: bool = false;
+    const IS_DEDICATED: bool = false;
 
     fn enter<T: Send>(&self, f: impl FnOnce() -> T + Send) -> Result<T> {
         Ok(f())
@@ -79,7 +79,8 @@ impl Host for OwnHost {
     }
 }
 
-/// TCP and UDP servers on the ports of a target's endpoints. They end on drop.
+/// TCP and UDP servers on the ports of a target's endpoints. They end on drop. In the lab, they run
+/// on the last CPU, and clients on the first.
 pub(crate) struct Server {
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -113,7 +114,7 @@ impl Server {
             io::Result::Ok(())
         };
         let thread = thread::spawn(move || {
-            pin::<H>(std::env::var("SRV").map_or(0, |it| it.parse().unwrap()));
+            pin::<H>(thread::available_parallelism().map_or(1, usize::from) - 1);
             if let Err(error) = runtime.block_on(serve) {
                 eprintln!("a server ended: {error}");
             }
@@ -183,8 +184,8 @@ pub(crate) enum Load {
     Connect,
     /// Connect, one byte there and back, close.
     NewConnections,
-    /// The same at a fixed rate per second, each timed from when it was due. A stall thus counts for
-    /// all requests that it delays, and is not hidden by coordinated omission.
+    /// The same at a fixed rate per second, each timed from when it was due. A stall thus counts
+    /// for all requests that it delays, and is not hidden by coordinated omission.
     OpenLoop(u32),
     /// Bulk data on a connection.
     Stream,
@@ -345,7 +346,11 @@ impl Load {
                     let socket = socket(target)?;
                     timed(time, || {
                         let began = Instant::now();
-                        ask(&socket)?;
+                        match ask(&socket) {
+                            // A lost datagram counts with the timeout.
+                            Err(error) if !H::IS_DEDICATED && error.kind() == io::ErrorKind::WouldBlock => {}
+                            asked => asked?,
+                        }
                         Ok(((), began.elapsed()))
                     })
                 }
@@ -505,12 +510,11 @@ fn ask(socket: &UdpSocket) -> io::Result<()> {
 }
 
 fn pin<H: Host>(cpu: usize) {
-    if !H::PINS {
-        return;
+    if H::IS_DEDICATED {
+        let mut cpus = CpuSet::new();
+        // Where a cpuset forbids it, the scheduler chooses.
+        let _pinned = cpus.set(cpu).and_then(|()| sched_setaffinity(Pid::from_raw(0), &cpus));
     }
-    let mut cpus = CpuSet::new();
-    // Where a cpuset forbids it, the scheduler chooses.
-    let _pinned = cpus.set(cpu).and_then(|()| sched_setaffinity(Pid::from_raw(0), &cpus));
 }
 
 #[cfg(test)]
@@ -521,7 +525,10 @@ mod tests {
     #[test]
     fn in_an_open_loop_a_stall_counts_for_all_requests_that_it_delays() {
         let mut stall = Some(Duration::from_millis(100));
-        let operation = || Ok(stall.take().into_iter().for_each(thread::sleep));
+        let operation = || {
+            thread::sleep(stall.take().unwrap_or_default());
+            Ok(())
+        };
         let seen = open_loop(Duration::from_millis(50), 1_000, operation).unwrap();
         assert_eq!(seen.count, 50);
         assert!(seen.times_us.iter().all(|time| *time > 50_000.0), "{:?}", seen.times_us);

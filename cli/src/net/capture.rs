@@ -1,10 +1,10 @@
 //! `skep net capture`: writes the packets of a pod or a Service as pcapng.
 
 use std::borrow::Cow;
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -107,8 +107,8 @@ async fn capture(source: &mut Source, filter: &Filter, args: &CaptureArgs) -> Re
     Ok(())
 }
 
-/// The addresses and ports to capture; port 0 is any. The packets of a socket that was translated in
-/// `connect()` only have the backend's address, so a Service includes its backends.
+/// The addresses and ports to capture; port 0 is any. The packets of a socket that was translated
+/// in `connect()` only have the backend's address, so a Service includes its backends.
 fn ends(kernel: &Inspector, filter: &Filter) -> Result<Vec<SocketAddr>> {
     let any_port = |address: IpAddr| SocketAddr::new(address, 0);
     let mut ends: Vec<SocketAddr> = filter.address.map(any_port).into_iter().collect();
@@ -132,7 +132,12 @@ fn output(args: &CaptureArgs) -> Result<BufWriter<Box<dyn Write>>> {
         return Ok(BufWriter::new(Box::new(io::stdout())));
     };
     // Packets may contain secrets.
-    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path).and_then(|file| {
+        if file.metadata()?.is_file() {
+            file.set_permissions(Permissions::from_mode(0o600))?;
+        }
+        Ok(file)
+    });
     Ok(BufWriter::new(Box::new(file.with_context(|| format!("create {}", path.display()))?)))
 }
 

@@ -319,8 +319,8 @@ fn listen_for_components(options: &Options) -> Vec<(ComponentPort, TcpListener)>
     ComponentPort::ALL.into_iter().filter(|port| !replaced.contains(&port.name)).filter_map(listen).collect()
 }
 
-/// A client that is refused tries another server at once. One that connected earlier would wait, and
-/// once the backlog is full, TCP would delay its next attempt by up to 16 s.
+/// A client that is refused tries another server at once. One that connected earlier would wait,
+/// and once the backlog is full, TCP would delay its next attempt by up to 16 s.
 fn listen(socket: TcpSocket) -> Result<TcpListener> {
     let address = socket.local_addr()?;
     // The kernel lowers it to `net.core.somaxconn`.

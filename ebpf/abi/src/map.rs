@@ -79,8 +79,9 @@ pub mod size {
     pub const POLICY_HITS: usize = 65_536;
     /// `FLOW_EVENTS`, in bytes: some 13,000 events.
     pub const FLOW_EVENTS: usize = 1 << 20;
-    /// `GENERATIONS`: one row for the tables, and the others for flows.
-    pub const GENERATIONS: usize = 1 + 16_384;
+    /// `GENERATIONS`: one row for the tables, and the others for flows. They should stay in a CPU's
+    /// cache.
+    pub const GENERATIONS: usize = 1 + 1_024;
     /// `CAPTURE_FILTER`.
     pub const CAPTURE_FILTER: usize = 4_096;
     /// `PACKETS`, in bytes: some 650 packets of 1,500 bytes.

@@ -63,7 +63,7 @@ pub(crate) extern "C" fn end_capture(skb: *mut __sk_buff, verdict: i32) -> i32 {
     read_tuple(skb, &mut snapshot.tuples[1]);
     let [before, after] = &snapshot.tuples;
     let is_translated = before != after;
-    if !matches_filter(before) && !(is_translated && matches_filter(after)) {
+    if !(matches_filter(before) || (is_translated && matches_filter(after))) {
         return 0;
     }
     (snapshot.header.verdict, snapshot.header.counted) = (verdict, trace.counted);

@@ -20,7 +20,7 @@ use skep_logic::{Malformed, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN};
 use crate::capture::is_captured;
 use crate::checked::TcCode;
 use crate::kernel::add_to_metric;
-use crate::maps::{FLOW_CACHE, GENERATIONS, TRACE};
+use crate::maps::{FLOW_CACHE, FLOW_PORTS, GENERATIONS, TRACE};
 use crate::route::redirect_to_neighbour;
 use crate::{DropReason, Skb, TcVerdict, config};
 
@@ -59,6 +59,9 @@ pub struct Trace {
     ifindex: u32,
     /// The next hop, or the node at the end of the tunnel.
     via: [u32; 4],
+    /// Whether [`send_from_netkit`] has queued a packet on this CPU, which later ones must not
+    /// overtake.
+    pub(crate) has_backlog: bool,
 }
 
 /// The words of a frame that programs read or write, as they are in the packet.
@@ -101,27 +104,35 @@ pub fn with_flow_cache(
 ) -> Result<TcVerdict, DropReason> {
     const NEXT: i32 = TcVerdict::Next as i32;
     const REDIRECT: i32 = TcVerdict::Redirect as i32;
-    let miss = match replay(skb.raw(), 0) {
+    let miss = match try_entry(skb, 0) {
         NEXT => return Ok(TcVerdict::Next),
         REDIRECT => return Ok(TcVerdict::Redirect),
         ..BYPASS => return Err(DropReason::Malformed),
         miss => miss,
     };
     let verdict = program(skb)?;
-    remember(skb.raw(), miss, verdict as i32);
+    if miss != BYPASS {
+        remember(skb.raw(), miss, verdict as i32);
+    }
     Ok(verdict)
 }
 
 /// Sends a pod's packet to its next hop while the pod's netkit device transmits it, if the entry of
 /// `pod_egress` says so. All other packets go on to that program.
 ///
-/// Redirects to a pod are not possible from here. In the tunnel, the packet would be taken for one of
-/// the host, because it has not arrived at any interface.
+/// Redirects to a pod are not possible from here. In the tunnel, the packet would be taken for one
+/// of the host, because it has not arrived at any interface.
 #[inline(always)]
 pub fn send_from_netkit(skb: &Skb) -> i32 {
-    match if is_captured() { BYPASS } else { replay(skb.raw(), 1) } {
+    let Some(trace) = TRACE.get_ptr_mut(0) else { return TcVerdict::Next as i32 };
+    // SAFETY: the row belongs to this CPU.
+    let has_backlog = unsafe { &mut (*trace).has_backlog };
+    match if *has_backlog || is_captured() { BYPASS } else { try_entry(skb, 1) } {
         verdict if verdict == TcVerdict::Redirect as i32 => verdict,
-        BYPASS => TcVerdict::Next as i32,
+        BYPASS => {
+            *has_backlog = true;
+            TcVerdict::Next as i32
+        }
         _ => TcVerdict::Drop as i32,
     }
 }
@@ -220,6 +231,12 @@ impl Head {
     }
 
     #[inline(always)]
+    fn row(&self) -> u32 {
+        let ports = self.word(34);
+        row(self.word(26) ^ self.word(30), (ports ^ ports >> 16) & 0xffff)
+    }
+
+    #[inline(always)]
     fn opens_or_closes(&self) -> bool {
         self.flags & (TCP_SYN | TCP_FIN | TCP_RST | TCP_ACK) != TCP_ACK
     }
@@ -247,30 +264,46 @@ fn fold(sum: u64) -> u64 {
     step(step(step(sum)))
 }
 
-/// Applies a packet's entry, and returns a [`TcCode`]. If there is none, claims a slot for it.
+/// As [`replay`]. No packet of a handshake calls a function: where the kernel mitigates speculative
+/// returns, a call costs more than all of this.
+#[inline(always)]
+fn try_entry(skb: &Skb, at_netkit: u32) -> i32 {
+    let Some(head) = Head::of(skb) else { return BYPASS };
+    if head.opens_or_closes() {
+        raise(head.row());
+        return BYPASS;
+    }
+    // Segments may be fragmented where a packet of their size is not, so they have their own entry.
+    let (ports, is_gso) = (head.word(34), u32::from(skb.segment() != 0));
+    let slot = (hash(head.word(26) ^ head.word(30).rotate_left(16), ports) + is_gso) % SLOTS as u32;
+    // Only a flow's second packet touches the entry, which is rarely in the CPU's cache. The first
+    // is usually the end of a handshake, for which the client waits.
+    // SAFETY: the row belongs to this CPU.
+    let last = FLOW_PORTS.get_ptr_mut(0).and_then(|all| unsafe { &mut *all }.get_mut(slot as usize));
+    if last.is_some_and(|last| core::mem::replace(last, ports) == ports) {
+        replay(skb.raw(), slot, at_netkit)
+    } else {
+        BYPASS
+    }
+}
+
+/// Applies a packet's entry, and returns a [`TcCode`]. If there is none, claims the slot for it.
 /// `at_netkit` is 1 for [`send_from_netkit`], which claims none.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn replay(raw: *mut __sk_buff, at_netkit: u32) -> i32 {
+extern "C" fn replay(raw: *mut __sk_buff, slot: u32, at_netkit: u32) -> i32 {
     let skb = Skb::of(raw);
     let Some(head) = Head::of(&skb) else { return BYPASS };
-    let headers = head.headers();
-    let row = row(headers.src ^ headers.dst, (headers.ports ^ headers.ports >> 16) & 0xffff);
-    if head.opens_or_closes() {
-        raise(row);
-        return BYPASS;
-    }
+    let (headers, row) = (head.headers(), head.row());
     // SAFETY: the context is valid for the whole program. The helper takes nothing.
     let (vlan, from, mark, now) =
         unsafe { ((*raw).vlan_present, (*raw).ingress_ifindex, (*raw).mark, bpf_jiffies64()) };
-    // Segments may be fragmented where a packet of their size is not, so they have their own entry.
     let is_gso = u32::from(skb.segment() != 0);
     let size = if is_gso == 0 { skb.len() } else { skb.segment() + head.transport_len };
     if vlan != 0 || size >> SIZE_BITS != 0 {
         return BYPASS;
     }
     let context = [skb.ifindex(), if at_netkit == 0 { from } else { skb.ifindex() } | is_gso << 31, mark];
-    let slot = (hash(headers.src ^ headers.dst.rotate_left(16), headers.ports) + is_gso) % SLOTS as u32;
     let (Some(entry), Some(all), Some(own)) = (FLOW_CACHE.get_ptr_mut(slot), GENERATIONS.get(0), GENERATIONS.get(row))
     else {
         return BYPASS;
@@ -300,7 +333,7 @@ fn apply(skb: &Skb, head: &Head, entry: &CachedFlow) -> Result<TcVerdict, Malfor
     if entry.before.difference(&entry.after) != 0 {
         rewrite(skb, head, &entry.before, &entry.after)?;
     }
-    let Trace { counted, exit, ifindex, via } = &entry.trace;
+    let Trace { counted, exit, ifindex, via, .. } = &entry.trace;
     count_again(skb.len(), *counted as u32);
     Ok(match exit {
         Exit::Next | Exit::Other => TcVerdict::Next,
@@ -311,9 +344,8 @@ fn apply(skb: &Skb, head: &Head, entry: &CachedFlow) -> Result<TcVerdict, Malfor
     })
 }
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn count_again(bytes: u32, counted: u32) -> i32 {
+#[inline(always)]
+fn count_again(bytes: u32, counted: u32) {
     if let Some(trace) = TRACE.get_ptr_mut(0) {
         // SAFETY: the row belongs to this CPU.
         unsafe { (*trace).counted = counted.into() };
@@ -321,7 +353,6 @@ extern "C" fn count_again(bytes: u32, counted: u32) -> i32 {
     for row in counted.to_le_bytes().into_iter().take_while(|row| *row != 0) {
         add_to_metric(row.into(), bytes);
     }
-    0
 }
 
 /// The first 38 bytes of a frame. The addresses are not aligned.
@@ -366,7 +397,7 @@ fn rewrite(skb: &Skb, head: &Head, old: &Headers, new: &Headers) -> Result<(), M
 extern "C" fn remember(raw: *mut __sk_buff, miss: i32, verdict: i32) -> i32 {
     let (slot, size) = ((miss as u32 >> SIZE_BITS) % SLOTS as u32, miss as u32 % (1 << SIZE_BITS));
     // Debug lines and traces are wanted for each packet.
-    if miss < MISS || config().is_none_or(|config| config.flags & (CONFIG_DEBUG | CONFIG_FOLLOWED) != 0) {
+    if config().is_none_or(|config| config.flags & (CONFIG_DEBUG | CONFIG_FOLLOWED) != 0) {
         return 0;
     }
     let (Some(entry), Some(trace)) = (FLOW_CACHE.get_ptr_mut(slot), TRACE.get(0)) else { return 0 };

@@ -116,6 +116,9 @@ pub static DECISION: PerCpuArray<FlowEvent, 1> = PerCpuArray::new();
 pub static REPLY: PerCpuArray<Reply, 1> = PerCpuArray::new();
 #[btf_map]
 pub static FLOW_CACHE: PerCpuArray<CachedFlow, SLOTS> = PerCpuArray::new();
+/// The ports of the last packet for each slot of `FLOW_CACHE`.
+#[btf_map]
+pub static FLOW_PORTS: PerCpuArray<[u32; SLOTS], 1> = PerCpuArray::new();
 #[btf_map]
 pub static TRACE: PerCpuArray<Trace, 1> = PerCpuArray::new();
 #[btf_map]

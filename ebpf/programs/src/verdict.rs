@@ -89,7 +89,7 @@ pub fn run_tc(ctx: &TcContext, name: TcProgram, program: impl FnOnce(&Skb) -> Re
     let skb = Skb::of(ctx.skb.skb);
     if let Some(trace) = TRACE.get_ptr_mut(0) {
         // SAFETY: the row belongs to this CPU.
-        unsafe { ((*trace).counted, (*trace).exit) = (0, Exit::Next) };
+        unsafe { ((*trace).counted, (*trace).exit, (*trace).has_backlog) = (0, Exit::Next, false) };
     }
     if is_captured() {
         begin_capture(skb.raw(), name as u32);

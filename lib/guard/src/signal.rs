@@ -7,7 +7,8 @@ use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction
 
 static STOP: AtomicBool = AtomicBool::new(false);
 
-/// From now on, SIGINT and SIGTERM do not end the process. They only make [`stopping`] true.
+/// From now on, SIGINT, SIGTERM and SIGHUP do not end the process. They only make [`stopping`]
+/// true. Under `nohup`, SIGHUP stays ignored.
 ///
 /// # Errors
 /// A signal handler cannot be installed.
@@ -16,9 +17,13 @@ pub fn stop_on_signals() -> Result<()> {
         STOP.store(true, Ordering::Relaxed);
     }
     let action = SigAction::new(SigHandler::Handler(stop), SaFlags::SA_RESTART, SigSet::empty());
-    for signal in [Signal::SIGINT, Signal::SIGTERM] {
+    for signal in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP] {
         // SAFETY: the handler only stores to an atomic.
-        unsafe { sigaction(signal, &action) }.context("handle signals")?;
+        let former = unsafe { sigaction(signal, &action) }.context("handle signals")?;
+        if signal == Signal::SIGHUP && matches!(former.handler(), SigHandler::SigIgn) {
+            // SAFETY: no handler runs.
+            unsafe { sigaction(signal, &former) }.context("ignore SIGHUP")?;
+        }
     }
     Ok(())
 }

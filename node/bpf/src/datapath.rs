@@ -374,6 +374,12 @@ impl Datapath {
     fn grow(&self, state: &mut State, full: Full) -> Result<(), Error> {
         let start = Instant::now();
         let entries = grow::replace(&self.pins, &self.inspect(), full.clone())?;
+        // Loading takes most of the time. If one of these fails, the next attempt reports it.
+        for other in state.tables.take_also_full() {
+            if let Ok(to) = grow::replace(&self.pins, &self.inspect(), other.clone()) {
+                tracing::info!(map = other.map, from = other.capacity, to, "resized full map");
+            }
+        }
         let programs = Programs::load(&self.pins, &self.sizes)?;
         if state.migration.is_none() {
             self.attach_points.attach(&self.pins, &programs)?;

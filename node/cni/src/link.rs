@@ -36,7 +36,8 @@ pub(crate) struct Pair<'a> {
     pub(crate) gso: GsoMax,
 }
 
-/// The largest buffers of segments that an interface accepts, in bytes. More than 64 KiB is BIG TCP.
+/// The largest buffers of segments that an interface accepts, in bytes. More than 64 KiB is BIG
+/// TCP.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct GsoMax {
     v4: u32,

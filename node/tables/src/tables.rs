@@ -45,6 +45,7 @@ pub struct Tables {
     /// Ranges of the Maglev tables.
     pub(crate) maglevs: Ranges,
     pub(crate) ids: Ids,
+    also_full: Vec<Full>,
 }
 
 /// One service port in the kernel.
@@ -95,6 +96,7 @@ impl Tables {
             addresses: Addresses::default(),
             orphan_sources: Vec::new(),
             sources: 0,
+            also_full: Vec::new(),
             ranges: Ranges::new(limits.rows),
             maglevs: Ranges::new(limits.maglev),
             ids: Ids::default(),
@@ -138,6 +140,11 @@ impl Tables {
         let mut plan = self.plan(specs, removed)?;
         plan.removed_sources.append(&mut self.orphan_sources);
         Ok(plan)
+    }
+
+    /// The maps that were too small for the last plan, besides the one in its error.
+    pub fn take_also_full(&mut self) -> Vec<Full> {
+        std::mem::take(&mut self.also_full)
     }
 
     /// Number of retired rows.
@@ -220,21 +227,20 @@ impl Tables {
         }
         let heads = (self.heads.len() + self.addresses.len() + new_heads.len()) as u32;
         let sources = (self.sources + new_sources) as u32;
-        let full = if short > 0 {
-            let used = self.limits.rows - self.ranges.free_rows();
-            Some(Full { map: BACKENDS.name, capacity: self.limits.rows, needed: used.saturating_add(short) })
-        } else if short_maglev > 0 {
-            let used = self.limits.maglev - self.maglevs.free_rows();
-            Some(Full { map: MAGLEV.name, capacity: self.limits.maglev, needed: used.saturating_add(short_maglev) })
-        } else if heads > self.limits.heads {
+        let Limits { rows, maglev, .. } = self.limits;
+        let needed = |all: u32, ranges: &Ranges, short: u32| (all - ranges.free_rows()).saturating_add(short);
+        let maps = [
+            (short > 0, BACKENDS.name, rows, needed(rows, &self.ranges, short)),
+            (short_maglev > 0, MAGLEV.name, maglev, needed(maglev, &self.maglevs, short_maglev)),
             // New entries are written before old ones are deleted, so both need room.
-            Some(Full { map: SVC.name, capacity: self.limits.heads, needed: heads })
-        } else if new_sources > 0 && sources > self.limits.sources {
-            Some(Full { map: SOURCES.name, capacity: self.limits.sources, needed: sources })
-        } else {
-            None
-        };
-        match full {
+            (heads > self.limits.heads, SVC.name, self.limits.heads, heads),
+            (new_sources > 0 && sources > self.limits.sources, SOURCES.name, self.limits.sources, sources),
+        ];
+        let mut full =
+            maps.into_iter().filter(|map| map.0).map(|(_, map, capacity, needed)| Full { map, capacity, needed });
+        let first = full.next();
+        self.also_full = full.collect();
+        match first {
             None => Ok(wanted),
             Some(full) => {
                 for want in wanted.into_iter().filter(|want| want.fresh) {

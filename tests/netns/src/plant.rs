@@ -65,8 +65,8 @@ pub fn delete_element<K>(pin_dir: &Path, map: &MapSpec, key: &K) -> io::Result<(
     bpf(MAP_DELETE, &[fd.as_raw_fd() as u64, std::ptr::from_ref(key) as u64, 0]).map(drop)
 }
 
-/// Ends all entries of the programs' flow caches, so that the next packet sees a change of the routes,
-/// or of a map that was written here.
+/// Ends all entries of the programs' flow caches, so that the next packet sees a change of the
+/// routes, or of a map that was written here.
 ///
 /// # Panics
 /// The node has no such map.

@@ -42,8 +42,7 @@ fn a_cluster_is_measured_and_left_as_it_was() -> Result<()> {
     assert_eq!(objects()?, before);
 
     for signal in [Signal::SIGINT, Signal::SIGKILL] {
-        let mut run =
-            Process::spawn(bench(&["--image", IMAGE, "--yes", "--out", signal.as_str()]).stdin(Stdio::null()), WITHIN)?;
+        let mut run = Process::spawn(bench(&["--image", IMAGE, "--yes"]).stdin(Stdio::null()), WITHIN)?;
         wait_until("its first Service", WITHIN, || Ok(objects()?.contains("service/same-node")))?;
         run.signal(signal)?;
         assert!(!run.child().wait()?.success());
@@ -51,7 +50,7 @@ fn a_cluster_is_measured_and_left_as_it_was() -> Result<()> {
     }
     let refusal = read(&mut bench(&["--image", IMAGE, "--yes"])).unwrap_err().to_string();
     assert!(refusal.contains("remove it with --cleanup"), "{refusal}");
-    read(&mut bench(&["--cleanup"]))?;
+    read(&mut bench(&["--cleanup", "--yes"]))?;
 
     let table = read(&mut bench(&["--image", IMAGE, "--yes", "--services", "20", "--rounds", "1", "--rate", "50"]))?;
     assert!(table.contains("RATIO is service over direct"), "{table}");

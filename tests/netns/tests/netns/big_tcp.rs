@@ -15,8 +15,8 @@ use crate::reordering::enter_at;
 
 const GSO_MAX_SIZE: u32 = 180_000;
 
-/// Raises the GSO limits of an interface. Older versions of `ip` cannot set that of IPv4. False if the
-/// kernel refuses.
+/// Raises the GSO limits of an interface. Older versions of `ip` cannot set that of IPv4. False if
+/// the kernel refuses.
 fn allow_big_packets(netns: &Netns, link: &str) -> bool {
     const IFLA_GSO_MAX_SIZE: u32 = 41;
     const IFLA_GSO_IPV4_MAX_SIZE: u32 = 63;

@@ -157,10 +157,10 @@ fn a_cached_flow_lets_no_larger_packet_and_no_other_sender_pass() {
         for other in
             [Flow { macs: [[2; 6], flow.macs[1]], ..flow.clone() }, Flow { ifindex: neighbour, ..flow.clone() }]
         {
-            assert_eq!(flow.send(kernel, 100).0, REDIRECT);
+            assert_eq!([100; 2].map(|len| flow.send(kernel, len).0), [REDIRECT; 2]);
             assert_eq!(other.send(kernel, 100).0, 2);
         }
         // The host stack answers a packet that is too large, but gets no later one.
-        assert_eq!([100, 1_470, 100].map(|len| flow.send(kernel, len).0), [REDIRECT, -1, REDIRECT]);
+        assert_eq!([100, 100, 1_470, 100].map(|len| flow.send(kernel, len).0), [REDIRECT, REDIRECT, -1, REDIRECT]);
     });
 }
