@@ -96,7 +96,8 @@ fn weights_and_slow_start(stage: &Stage, nodes: &[String]) -> Result<()> {
     stage.wait_for_backends(&["active=100", "active=100", "active=200", "ejected/refused=100"])?;
     assert_eq!(stage.counts("avoiding", "client", &requests)?["failed"], 0);
     for args in [&["service", "get", "default/echo"][..], &["explain", "default/steady", "default/echo:80"]] {
-        let text = fleet.net(&stage.node, args)?;
+        // Through the API, because the first backend may be on another node.
+        let text = fleet.skep(&[&["net", "--node", &stage.node], args].concat())?;
         assert!(text.contains("ejected (refused)"), "{text}");
         println!("{text}");
     }
