@@ -14,6 +14,9 @@ use crate::shell::{self, read};
 use crate::steps::step;
 use crate::{ebpf, paths, rocksdb};
 
+/// The binaries that are released, all of which the end-to-end tests start.
+pub(crate) const RELEASED: [&str; 3] = ["skep", "skep-lab", "skep-echo"];
+
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Build the optimized release binary.
@@ -116,7 +119,7 @@ pub(crate) fn static_binaries(arch: Arch, profile: Profile) -> Result<PathBuf> {
     ];
     let mut command = shell::cargo();
     command.args(["build", "--locked", "--workspace", "--target", &target]);
-    command.args(["skep", "skep-lab", "skep-echo"].into_iter().flat_map(|name| ["--bin", name]));
+    command.args(RELEASED.into_iter().flat_map(|name| ["--bin", name]));
     command.args((profile == Profile::Release).then_some("--release"));
     command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\u{1f}")).env("ROCKSDB_LIB_DIR", rocksdb::directory(arch)?);
     command.env(format!("CARGO_TARGET_{}_LINKER", target.to_uppercase().replace('-', "_")), arch.tool("gcc"));

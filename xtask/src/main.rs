@@ -141,7 +141,7 @@ fn run(verb: Verb) -> Result<ExitCode> {
         Verb::Lint(args) => lint::run(&args),
         Verb::Bench(args) => bench::run(&args).map(done),
         Verb::Ebpf => ebpf::build().map(done),
-        Verb::Build(args) => build::binaries(args.profile(), &["skep", "skep-lab", "skep-echo"]).map(done),
+        Verb::Build(args) => build::binaries(args.profile(), &build::RELEASED).map(done),
         Verb::Package(args) => package::run(&args).map(done),
         Verb::Release(args) => release::run(&args).map(done),
         Verb::Docs => docs::run().map(done),

@@ -113,7 +113,7 @@ fn prepare(args: &Args, binaries: &Path, nextest: &mut Command) -> Result<Option
     tools::ensure_subcommand("cargo-nextest", NEXTEST)?;
     std::thread::scope(|scope| -> Result<()> {
         let downloads = scope.spawn(download);
-        if starts_clusters { build::run(Profile::Dev) } else { build::prepare() }?;
+        if starts_clusters { build::binaries(Profile::Dev, &build::RELEASED) } else { build::prepare() }?;
         step("compile the tests", || shell::run(list.stdout(File::create(binaries)?)))?;
         nextest.envs(downloads.join().map_err(|_| anyhow!("the downloads panicked"))??);
         Ok(())
