@@ -29,7 +29,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const COMPARE_AFTER: Duration = Duration::from_millis(100);
 /// The pause between two probes of a backend.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A silent backend is compared with this many others, from a random sample of this size.
+/// A silent backend is compared with this many on other nodes, from a random sample of this size.
 const PEERS: usize = 3;
 const PEER_SAMPLE: usize = 16;
 /// The port at which a node is probed. It is the kubelet's, which firewalls of nodes allow.
@@ -82,7 +82,7 @@ struct Evidence {
     is_local: bool,
     /// Whether its node is known and silent.
     is_node_silent: bool,
-    /// Whether a backend on a third node has answered. The same policies probably apply to it.
+    /// Whether another remote backend has answered. The same policies probably apply to it.
     has_remote_peer: bool,
     /// Whether the node of another backend is this one, or has answered.
     has_other_node: bool,
@@ -232,7 +232,8 @@ async fn diagnose(tables: &Arc<ServiceTables>, suspect: &Suspect) -> Option<Opti
     Some(tokio::try_join!(own, evidence).map_or_else(|answer| answer, |((), evidence)| evidence.failure()))
 }
 
-/// Where a backend is, and some active backends of its Service that are elsewhere.
+/// Where a backend is, and some active backends of its Service: one on its node, and others
+/// elsewhere.
 fn locate(tables: &ServiceTables, suspect: &Suspect) -> Option<(Location, Vec<(SocketAddr, Location)>)> {
     let (spec, kernel) = (tables.ejecting(&suspect.service, suspect.backend)?, tables.datapath().inspect());
     let locate = |end: SocketAddr| kernel.locate(end.ip()).unwrap_or(Location::Unknown);
@@ -240,10 +241,12 @@ fn locate(tables: &ServiceTables, suspect: &Suspect) -> Option<(Location, Vec<(S
     let active = spec.backends.partition_point(|backend| backend.state == BackendState::Active);
     let sample = spec.backends.get(..active)?.sample(&mut rand::rng(), PEER_SAMPLE).map(Backend::end);
     let sample = sample.filter(|end| *end != suspect.backend).map(|end| (end, locate(end)));
-    let mut peers: Vec<_> = sample.filter(|(_, location)| *location != own || own == Location::Unknown).collect();
+    let (mut peers, beside): (Vec<_>, Vec<_>) =
+        sample.partition(|(_, location)| *location != own || own == Location::Unknown);
     // Remote backends tell more.
     peers.sort_by_cached_key(|(_, location)| (*location == Location::Local, rand::random::<u8>()));
     peers.truncate(PEERS);
+    peers.extend(beside.first());
     Some((own, peers))
 }
 

@@ -18,6 +18,13 @@ struct Stage {
 }
 
 impl Stage {
+    fn start(name: &str, nodes: u8) -> Result<Self> {
+        let test = TestFleet::start(name, Options { nodes, ..Options::default() })?;
+        test.fleet.kubectl(&["create", "service", "clusterip", "echo", "--tcp=80:8080"])?;
+        let target = test.fleet.kubectl(&["get", "service", "echo", "-o", "jsonpath={.spec.clusterIP}:80"])?;
+        Ok(Self { node: test.fleet.nodes().remove(1), test, target })
+    }
+
     fn run(&self, name: &str, app: &str, node: &str, args: &[&str]) -> Result<()> {
         let probe = json!({"tcpSocket": {"port": 8080}, "periodSeconds": 1, "timeoutSeconds": 30});
         let probe = args.contains(&"serve").then_some(probe);
@@ -59,16 +66,30 @@ impl Stage {
 
 #[test]
 fn weights_are_followed_and_failed_backends_are_avoided() -> Result<()> {
-    let test = TestFleet::start("e2e-balancing", Options { nodes: 3, ..Options::default() })?;
-    test.fleet.kubectl(&["create", "service", "clusterip", "echo", "--tcp=80:8080"])?;
-    let target = test.fleet.kubectl(&["get", "service", "echo", "-o", "jsonpath={.spec.clusterIP}:80"])?;
-    let nodes = test.fleet.nodes();
-    let stage = Stage { test, node: nodes[1].clone(), target };
+    let stage = Stage::start("e2e-balancing", 3)?;
+    let nodes = stage.test.fleet.nodes();
     for (name, node) in ["a", "b", "c"].iter().zip(&nodes) {
         stage.run(name, "echo", node, &["serve", "--drain-ms", "0", "--pod", name])?;
     }
     weights_and_slow_start(&stage, &nodes)?;
     a_policy_ejects_nothing_but_a_dead_node_does(&stage, &nodes)
+}
+
+/// A policy for one pod stands in for a backend that drops all packets.
+#[test]
+fn a_silent_backend_is_ejected_if_one_on_its_node_answers() -> Result<()> {
+    let stage = Stage::start("e2e-silent", 2)?;
+    for name in ["a", "b"] {
+        stage.run(name, "echo", &stage.test.fleet.nodes()[0], &["serve", "--drain-ms", "0", "--pod", name])?;
+    }
+    stage.wait_for_backends(&["active=100", "active=100"])?;
+    stage.test.fleet.kubectl(&["label", "pod", "a", "silent=yes"])?;
+    stage.test.apply(
+        "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: silent}, \
+        spec: {podSelector: {matchLabels: {silent: 'yes'}}}}",
+    )?;
+    stage.start_client("steady", "client", &["--rate", "20", "--open-loop"])?;
+    stage.wait_for_backends(&["active=100", "ejected/unanswered=100"])
 }
 
 fn weights_and_slow_start(stage: &Stage, nodes: &[String]) -> Result<()> {
