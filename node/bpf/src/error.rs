@@ -11,7 +11,7 @@ pub enum Error {
     NotRoot,
     /// The kernel lacks what the programs need.
     #[error(
-        "kernel {release} lacks {feature}: install Linux 6.6 or newer (Debian 12 has it in bookworm-backports), and reboot"
+        "kernel {release} lacks {feature}: install Linux 6.12 or newer (Debian 12 has it in bookworm-backports), and reboot"
     )]
     KernelLacks {
         /// Release of the running kernel.
