@@ -141,12 +141,15 @@ enum Noun {
     Prog(Prog),
     /// Datapath configuration.
     Config,
-    /// Policy: the connections allowed for this node's pods, and the rule that allows each.
+    /// Policy: the rules that allow, deny or pass connections of this node's pods.
     #[command(subcommand)]
     Policy(Lookup),
     /// Identities: the IDs that policies use for pods and address blocks.
     #[command(subcommand, visible_alias = "id")]
     Identity(Lookup),
+    /// Domain names: the addresses that pods have resolved for the names in their policies.
+    #[command(subcommand)]
+    Fqdn(Lookup),
     /// Connection tracking: the connections of pods that a policy selects.
     #[command(subcommand)]
     Ct(Lookup),
@@ -169,7 +172,7 @@ enum Noun {
         #[arg(long, requires = "repair")]
         yes: bool,
     },
-    /// Wait until the last change of a Service or NetworkPolicy is in the kernel of every Ready
+    /// Wait until the last change of a Service or policy is in the kernel of every Ready
     /// node.
     Wait(cluster::WaitArgs),
     /// The revision in each node's kernel, and the time from a commit to it. Slowest first.
@@ -390,6 +393,11 @@ async fn show(source: &mut Source, out: &Printer, noun: &Noun, kubeconfig: Optio
         Noun::Identity(Lookup::Get { target }) => {
             let found = policy::find_identities(source.identities().await?, target);
             print_found(out, "identity", target, &found, policy::identities)
+        }
+        Noun::Fqdn(Lookup::List) => out.rows(&source.get::<Vec<_>>("fqdn", &[]).await?, policy::resolved),
+        Noun::Fqdn(Lookup::Get { target }) => {
+            let found = policy::find_resolved(source.get("fqdn", &[]).await?, target);
+            print_found(out, "fqdn", target, &found, policy::resolved)
         }
         Noun::Ct(Lookup::List) => out.rows(&source.flows().await?, policy::flows),
         Noun::Ct(Lookup::Get { target }) => {

@@ -10,7 +10,7 @@ use skep_observe::v1;
 use super::source::Source;
 
 /// The tables and their query parameters. They contain names, labels and addresses, but no secrets.
-const NOUNS: [(&str, &[(&str, &str)]); 20] = [
+const NOUNS: [(&str, &[(&str, &str)]); 21] = [
     ("status", &[]),
     ("service", &[]),
     ("endpoint", &[]),
@@ -20,6 +20,7 @@ const NOUNS: [(&str, &[(&str, &str)]); 20] = [
     ("bgp", &[]),
     ("policy", &[]),
     ("identity", &[]),
+    ("fqdn", &[]),
     ("ct", &[]),
     ("nat", &[]),
     ("nat-stats", &[]),

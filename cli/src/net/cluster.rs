@@ -37,6 +37,9 @@ enum Kind {
     Service,
     /// A NetworkPolicy.
     Policy,
+    /// A ClusterNetworkPolicy.
+    #[value(alias = "cnp")]
+    ClusterPolicy,
 }
 
 pub(super) async fn lag(kubeconfig: Option<&Path>, out: &Printer) -> Result<ExitCode> {
@@ -52,10 +55,15 @@ pub(super) async fn history(kubeconfig: Option<&Path>, out: &Printer, target: &s
 
 pub(super) async fn wait(kubeconfig: Option<&Path>, out: &Printer, args: &WaitArgs) -> Result<ExitCode> {
     let (client, began) = (remote::client(kubeconfig).await?, Instant::now());
-    let (name, mut shown) = (full_name(&client, &args.target)?, None);
+    let mut shown = None;
+    let name = match args.kind {
+        Kind::ClusterPolicy => args.target.clone(),
+        Kind::Service | Kind::Policy => full_name(&client, &args.target)?,
+    };
     let (kind, resource) = match args.kind {
         Kind::Service => ("Service", "services"),
         Kind::Policy => ("NetworkPolicy", "networkpolicies"),
+        Kind::ClusterPolicy => ("ClusterNetworkPolicy", "clusternetworkpolicies"),
     };
     loop {
         let waited: Wait = get(&client, &format!("wait/{resource}/{name}")).await?;

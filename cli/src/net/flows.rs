@@ -159,13 +159,13 @@ fn line(event: &v1::FlowEvent, with_node: bool) -> String {
     out
 }
 
-/// Formats the address, with the pod's name if it is known.
+/// Formats the address, with the pod's or the domain's name if it is known.
 pub(super) fn end(end: Option<&v1::FlowEnd>) -> String {
     let Some(end) = end else { return "?".to_owned() };
     let ip = end.ip.as_deref().unwrap_or("?");
     let ip = if ip.contains(':') { format!("[{ip}]") } else { ip.to_owned() };
     let address = end.port.map_or(ip.clone(), |port| format!("{ip}:{port}"));
-    end.pod.as_ref().map_or(address.clone(), |pod| format!("{pod} ({address})"))
+    end.pod.as_ref().or(end.domain.as_ref()).map_or(address.clone(), |name| format!("{name} ({address})"))
 }
 
 #[cfg(test)]
@@ -174,7 +174,12 @@ mod tests {
 
     fn event(time: &str, node: &str) -> v1::FlowEvent {
         let end = |ip: &str, port, pod: &str| {
-            Some(v1::FlowEnd { ip: Some(ip.to_owned()), port, pod: (!pod.is_empty()).then(|| pod.to_owned()) })
+            Some(v1::FlowEnd {
+                ip: Some(ip.to_owned()),
+                port,
+                pod: (!pod.is_empty()).then(|| pod.to_owned()),
+                domain: None,
+            })
         };
         v1::FlowEvent {
             time: Some(format!("2026-01-02T{time}Z")),

@@ -229,7 +229,7 @@ mod tests {
 
     fn event(node: &str, verdict: &str, reason: &str, from: (&str, u32), to: (&str, u32)) -> v1::FlowEvent {
         let end = |(ip, port): (&str, u32)| {
-            Some(v1::FlowEnd { ip: Some(ip.to_owned()), port: (port != 0).then_some(port), pod: None })
+            Some(v1::FlowEnd { ip: Some(ip.to_owned()), port: (port != 0).then_some(port), pod: None, domain: None })
         };
         v1::FlowEvent {
             time: Some("2026-01-02T03:04:05.000001Z".to_owned()),

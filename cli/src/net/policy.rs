@@ -4,11 +4,14 @@ use skep_observe::v1;
 
 use super::table::{Text, or_dash, table};
 
-/// Selects rows by policy (`NAMESPACE/NAME`), or by a pod's address, ID or label substring.
+/// Selects rows by policy (`NAMESPACE/NAME`, `TIER:NAME`, or a ClusterNetworkPolicy's tier or
+/// name), or by a pod's address, ID or label substring.
 pub(super) fn find_rows(rows: Vec<v1::PolicyRow>, identities: &[v1::Identity], target: &str) -> Vec<v1::PolicyRow> {
     let id = identities.iter().find(|one| one.address == target).map(|one| one.id);
     let id = id.or_else(|| target.parse().ok());
-    let named = |row: &v1::PolicyRow| row.rule.split(' ').next() == Some(target);
+    let named = |row: &v1::PolicyRow| {
+        row.rule.split(' ').next().is_some_and(|policy| policy == target || policy.split(':').any(|it| it == target))
+    };
     let about = |row: &v1::PolicyRow| id.is_some_and(|id| row.subject_id == id || row.peer_id == id);
     rows.into_iter().filter(|row| named(row) || about(row) || row.subject.contains(target)).collect()
 }
@@ -17,6 +20,11 @@ pub(super) fn find_rows(rows: Vec<v1::PolicyRow>, identities: &[v1::Identity], t
 pub(super) fn find_identities(rows: Vec<v1::Identity>, target: &str) -> Vec<v1::Identity> {
     let is = |row: &v1::Identity| row.address == target || row.id.to_string() == target || row.labels.contains(target);
     rows.into_iter().filter(is).collect()
+}
+
+/// Selects by pod (`NAMESPACE/NAME`), domain name or address.
+pub(super) fn find_resolved(rows: Vec<v1::Resolved>, target: &str) -> Vec<v1::Resolved> {
+    rows.into_iter().filter(|row| [&row.pod, &row.name, &row.address].iter().any(|text| *text == target)).collect()
 }
 
 /// Selects the connections with `ADDRESS` or `ADDRESS:PORT` at one end.
@@ -48,6 +56,14 @@ pub(super) fn identities(rows: &[v1::Identity]) -> Text {
     let row =
         |one: &v1::Identity| vec![one.address.clone(), one.id.to_string(), or_dash(&one.policed), one.labels.clone()];
     table(&["ADDRESS", "ID", "ENFORCED", "LABELS"], rows.iter().map(row))
+}
+
+pub(super) fn resolved(rows: &[v1::Resolved]) -> Text {
+    let row = |one: &v1::Resolved| {
+        let ttl = if one.ttl_s == 0 { "expired".to_owned() } else { format!("{}s", one.ttl_s) };
+        vec![one.pod.clone(), one.name.clone(), one.address.clone(), ttl, one.patterns.join(",")]
+    };
+    table(&["POD", "NAME", "ADDRESS", "TTL", "MATCHES"], rows.iter().map(row))
 }
 
 pub(super) fn flows(rows: &[v1::Flow]) -> Text {

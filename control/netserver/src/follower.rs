@@ -152,7 +152,8 @@ impl Follower {
             }
         };
         let pods = pods.iter().map(|name| (Kind::Pod, name, interest.pod_for(node, &groups, name)));
-        let policies = policies.iter().map(|name| (Kind::Policy, name, interest.policy_for(node, name)));
+        let kind = |name: &Name| if name.is_cluster_scoped() { Kind::ClusterPolicy } else { Kind::Policy };
+        let policies = policies.iter().map(|name| (kind(name), name, interest.policy_for(node, name)));
         entries.extend(pods.chain(policies).map(|(kind, name, entry)| {
             entry.map_or_else(|| deletion(&Key::new(kind, (**name).clone())), |entry| entry.bytes.clone())
         }));

@@ -12,7 +12,8 @@ use crate::record::{Encoded, Labels};
 
 /// Distinct pod selectors in the peers of one namespace's policies, by which servers choose the
 /// pods that a node gets. For further ones, the node gets all pods of the namespace, or of the
-/// cluster if the peer selects namespaces. Verdicts are the same.
+/// cluster if the peer selects namespaces. Verdicts are the same. All ClusterNetworkPolicies count
+/// as one namespace.
 #[doc(alias = "limit")]
 const NAMESPACE_GROUPS_MAX: usize = 128;
 /// A peer with more requirements in its selectors is widened in the same way.
@@ -20,6 +21,9 @@ const GROUP_COST_MAX: usize = 16;
 
 /// The label that every namespace has.
 const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
+
+/// The namespace in the names of cluster-scoped objects.
+const CLUSTER: &str = "";
 
 /// The hash of a node's name.
 pub(crate) type NodeId = u64;
@@ -61,6 +65,7 @@ pub(crate) type Notify<'a> = &'a mut dyn FnMut(Option<NodeId>, Effect);
 pub(crate) struct Interest {
     pods: HashMap<Name, PodRecord>,
     policies: HashMap<Name, Policy>,
+    /// ClusterNetworkPolicies are in the namespace [`CLUSTER`].
     namespaces: HashMap<String, Namespace>,
     nodes: HashMap<NodeId, NodeInterest>,
     groups: GroupIndex,
@@ -118,6 +123,8 @@ struct Namespace {
     /// Pods by their labels, so that a selector is matched once for all replicas.
     pods: HashMap<Arc<Labels>, HashSet<Name>>,
     policies: HashSet<Name>,
+    /// The ClusterNetworkPolicies whose subject has it.
+    cluster_policies: HashSet<Name>,
     /// The groups of its policies, with the number of policies that have each.
     groups: HashMap<Arc<PodGroup>, usize>,
     /// The number of EgressAddresses that name it.
@@ -139,8 +146,10 @@ impl Interest {
         self.claims.get(&address)?.last()
     }
 
+    /// Whether nodes isolate the pods of a namespace that they do not know. Any pod may be a peer
+    /// that a ClusterNetworkPolicy denies, and would escape that once it is deleted by force.
     pub(crate) fn has_policies(&self, namespace: &str) -> bool {
-        self.namespaces.get(namespace).is_some_and(|namespace| !namespace.policies.is_empty())
+        [namespace, CLUSTER].iter().any(|name| self.namespaces.get(*name).is_some_and(|it| !it.policies.is_empty()))
     }
 
     /// `None` if the Namespace does not exist.
@@ -196,10 +205,17 @@ impl Interest {
 
     pub(crate) fn set_namespace(&mut self, name: &str, labels: Option<Labels>, notify: Notify<'_>) {
         let before = self.selecting(name);
-        self.namespaces.entry(name.to_owned()).or_default().labels = labels;
+        self.ensure_namespace(name).labels = labels;
         let after = self.selecting(name);
         let changed = self.groups.of(None).filter(|(group, _)| before.contains(*group) != after.contains(*group));
         changed.flat_map(|(_, nodes)| nodes.keys()).for_each(|node| notify(Some(*node), Effect::All));
+        let now = self.cluster_policies_of(name);
+        let former = std::mem::replace(&mut self.ensure_namespace(name).cluster_policies, now.clone());
+        for policy in former.symmetric_difference(&now) {
+            let Some(Policy { record, .. }) = self.policies.get(policy) else { continue };
+            let nodes: Vec<NodeId> = self.nodes_of(&record.scope.subjects, name).collect();
+            nodes.into_iter().for_each(|node| self.count_in(policy, node, now.contains(policy), notify));
+        }
         self.prune(name);
     }
 
@@ -207,7 +223,7 @@ impl Interest {
         if self.egress.get(name).map_or(namespaces.is_empty(), |former| *former == namespaces) {
             return false;
         }
-        namespaces.iter().for_each(|namespace| self.namespaces.entry(namespace.clone()).or_default().egress += 1);
+        namespaces.iter().for_each(|namespace| self.ensure_namespace(namespace).egress += 1);
         for namespace in self.egress.remove(name).unwrap_or_default() {
             self.namespaces.entry(namespace.clone()).and_modify(|namespace| namespace.egress -= 1);
             self.prune(&namespace);
@@ -225,6 +241,7 @@ impl Interest {
         }
         let (name, old) =
             self.pods.remove_entry(&name).map_or_else(|| (name.into(), None), |(it, old)| (it, Some(old)));
+        self.ensure_namespace(&name.namespace);
         let place = |pod: &PodRecord| (pod.node, Arc::clone(&pod.labels));
         if old.as_ref().map(place) != new.as_ref().map(place) {
             // Added first, so that a policy that selects both versions stays with the node.
@@ -240,26 +257,40 @@ impl Interest {
         true
     }
 
-    /// Returns whether the policy's entry has changed.
-    pub(crate) fn set_policy(&mut self, name: ObjectName, new: Option<PolicyRecord>, notify: Notify<'_>) -> bool {
+    /// Returns the namespaces for which [`Self::has_policies`] has changed, or `None` if the
+    /// policy's entry has not.
+    pub(crate) fn set_policy(
+        &mut self,
+        name: ObjectName,
+        new: Option<PolicyRecord>,
+        notify: Notify<'_>,
+    ) -> Option<Vec<String>> {
         let hash = |record: &PolicyRecord| record.entry.hash;
         if self.policies.get(&name).map(|policy| hash(&policy.record)) == new.as_ref().map(hash) {
-            return false;
+            return None;
         }
         let name = Name::new(name);
+        let namespaces = match name.is_cluster_scoped() {
+            true => self.namespaces.keys().filter(|it| *it != CLUSTER).cloned().collect(),
+            false => vec![name.namespace.clone()],
+        };
+        self.ensure_namespace(&name.namespace);
+        let had_policies: Vec<bool> = namespaces.iter().map(|it| self.has_policies(it)).collect();
         let old = self.policies.remove(&name);
         old.iter().for_each(|old| self.remove_policy(&name, old, notify));
-        new.into_iter().for_each(|record| self.add_policy(&name, record, notify));
+        new.into_iter().for_each(|record| self.add_policy(&name, record, &namespaces, notify));
         // Last, so that a node keeps the groups of both versions.
         if let Some(Policy { groups, nodes, .. }) = &old {
             nodes.keys().for_each(|node| self.groups.remove(groups, *node, notify));
         }
         self.prune(&name.namespace);
-        true
+        let changed = namespaces.into_iter().zip(had_policies).filter(|(it, had)| self.has_policies(it) != *had);
+        Some(changed.map(|(namespace, _)| namespace).collect())
     }
 
-    fn add_policy(&mut self, name: &Name, mut record: PolicyRecord, notify: Notify<'_>) {
-        let namespace = self.namespaces.entry(name.namespace.clone()).or_default();
+    /// `namespaces` are those whose pods it may select.
+    fn add_policy(&mut self, name: &Name, mut record: PolicyRecord, namespaces: &[String], notify: Notify<'_>) {
+        let namespace = self.ensure_namespace(&name.namespace);
         namespace.policies.insert(Arc::clone(name));
         let mut groups = Groups::new();
         for group in std::mem::take(&mut record.scope.peers) {
@@ -270,9 +301,14 @@ impl Interest {
             }
         }
         let mut nodes = HashMap::new();
-        let selected = namespace.pods.iter().filter(|(labels, _)| record.scope.selects(labels));
-        for node in selected.flat_map(|(_, pods)| pods).filter_map(|pod| self.pods.get(pod)?.node) {
-            *nodes.entry(node).or_default() += 1;
+        for namespace in namespaces {
+            if !self.is_in_scope(&record.scope.subjects, namespace) {
+                continue;
+            }
+            self.nodes_of(&record.scope.subjects, namespace).for_each(|node| *nodes.entry(node).or_default() += 1);
+            if name.is_cluster_scoped() {
+                self.ensure_namespace(namespace).cluster_policies.insert(Arc::clone(name));
+            }
         }
         for &node in nodes.keys() {
             self.nodes.entry(node).or_default().policies.insert(Arc::clone(name));
@@ -287,7 +323,10 @@ impl Interest {
             self.nodes.entry(node).and_modify(|own| drop(own.policies.take(name)));
             notify(Some(node), Effect::Policy(Arc::clone(name)));
         }
-        let namespace = self.namespaces.entry(name.namespace.clone()).or_default();
+        if name.is_cluster_scoped() {
+            self.namespaces.values_mut().for_each(|namespace| drop(namespace.cluster_policies.take(name)));
+        }
+        let namespace = self.ensure_namespace(&name.namespace);
         namespace.policies.remove(name);
         for group in &policy.groups {
             decrement(&mut namespace.groups, group);
@@ -297,28 +336,58 @@ impl Interest {
     /// Counts a pod, or stops counting it, in the policies that select it.
     fn count(&mut self, name: &Name, pod: &PodRecord, is_added: bool, notify: Notify<'_>) {
         let (Some(node), Some(namespace)) = (pod.node, self.namespaces.get(&name.namespace)) else { return };
-        for name in &namespace.policies {
-            let policy = self.policies.get_mut(name).filter(|policy| policy.record.scope.selects(&pod.labels));
-            let Some(Policy { nodes, groups, .. }) = policy else { continue };
-            let own = &mut self.nodes.entry(node).or_default().policies;
-            let is_changed = if is_added {
-                *nodes.entry(node).or_default() += 1;
-                own.insert(Arc::clone(name))
-            } else {
-                decrement(nodes, &node) && own.remove(name)
-            };
-            match (is_changed, is_added) {
-                (false, _) => continue,
-                (true, true) => self.groups.add(groups, node),
-                (true, false) => self.groups.remove(groups, node, notify),
-            }
-            notify(Some(node), Effect::Policy(Arc::clone(name)));
+        let selects = |policy: &Policy| policy.record.scope.subjects.has_pod(&pod.labels);
+        let selecting = namespace
+            .policies
+            .iter()
+            .chain(&namespace.cluster_policies)
+            .filter(|name| self.policies.get(*name).is_some_and(selects));
+        for name in selecting.cloned().collect::<Vec<_>>() {
+            self.count_in(&name, node, is_added, notify);
         }
+    }
+
+    /// Counts a pod of a node in a policy, or stops counting it.
+    fn count_in(&mut self, name: &Name, node: NodeId, is_added: bool, notify: Notify<'_>) {
+        let Some(Policy { nodes, groups, .. }) = self.policies.get_mut(name) else { return };
+        let own = &mut self.nodes.entry(node).or_default().policies;
+        let is_changed = if is_added {
+            *nodes.entry(node).or_default() += 1;
+            own.insert(Arc::clone(name))
+        } else {
+            decrement(nodes, &node) && own.remove(name)
+        };
+        match (is_changed, is_added) {
+            (false, _) => return,
+            (true, true) => self.groups.add(groups, node),
+            (true, false) => self.groups.remove(groups, node, notify),
+        }
+        notify(Some(node), Effect::Policy(Arc::clone(name)));
+    }
+
+    /// The node of each pod in a namespace that has the labels of a group.
+    fn nodes_of<'a>(&'a self, group: &'a PodGroup, namespace: &str) -> impl Iterator<Item = NodeId> + use<'a> {
+        let pods = self.namespaces.get(namespace).into_iter().flat_map(|namespace| &namespace.pods);
+        let selected = pods.filter(|(labels, _)| group.has_pod(labels)).flat_map(|(_, pods)| pods);
+        selected.filter_map(|pod| self.pods.get(pod)?.node)
+    }
+
+    fn ensure_namespace(&mut self, name: &str) -> &mut Namespace {
+        let new = (!self.namespaces.contains_key(name)).then(|| self.cluster_policies_of(name));
+        let namespace = || Namespace { cluster_policies: new.unwrap_or_default(), ..Namespace::default() };
+        self.namespaces.entry(name.to_owned()).or_insert_with(namespace)
+    }
+
+    /// The ClusterNetworkPolicies whose subject has a namespace.
+    fn cluster_policies_of(&self, namespace: &str) -> HashSet<Name> {
+        let all = self.namespaces.get(CLUSTER).into_iter().flat_map(|cluster| &cluster.policies);
+        let has = |policy: &Policy| self.is_in_scope(&policy.record.scope.subjects, namespace);
+        all.filter(|name| self.policies.get(*name).is_some_and(has)).cloned().collect()
     }
 
     /// Adds a pod to its namespace and its node. Replicas share their labels.
     fn list(&mut self, name: &Name, pod: &mut PodRecord) {
-        let namespace = self.namespaces.entry(name.namespace.clone()).or_default();
+        let namespace = self.ensure_namespace(&name.namespace);
         let replicas = namespace.pods.entry(Arc::clone(&pod.labels));
         pod.labels = Arc::clone(replicas.key());
         replicas.or_default().insert(Arc::clone(name));

@@ -22,6 +22,7 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
+mod cluster_policies;
 mod follower;
 mod history;
 mod housekeeping;

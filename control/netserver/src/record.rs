@@ -12,11 +12,12 @@ use prost::Message as _;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use skep_apiserver::{FeedSource, ObjectChange};
-use skep_netmodel::{ObjectName, PolicyScope};
+use skep_netmodel::{ClusterNetworkPolicy, ObjectName, PolicyScope};
 use skep_netstream::report::HistoryEntry;
 use skep_netstream::v1::Entry;
 use skep_netstream::{NODE_FEATURE, Streamed, hash};
 
+use crate::cluster_policies::NodePeer;
 use crate::history;
 use crate::interest::{PodRecord, PolicyRecord};
 use crate::peers::{self, Report};
@@ -25,12 +26,17 @@ use crate::services::SliceRecord;
 
 pub(crate) type Labels = BTreeMap<String, String>;
 
+/// The addresses in a Node's status that a `nodes` peer matches. Further ones are ignored, so that
+/// no node can make a policy exceed its limits.
+#[doc(alias = "limit")]
+const PEER_ADDRESSES_MAX: usize = 16;
+
 const fn source(group: &'static str, version: &'static str, resource: &'static str) -> FeedSource {
     FeedSource { group, version, resource, prefix: "" }
 }
 
 /// In the order of [`Record::decode`].
-pub(crate) const SOURCES: [FeedSource; 8] = [
+pub(crate) const SOURCES: [FeedSource; 9] = [
     source("", "v1", "namespaces"),
     source("", "v1", "nodes"),
     source("", "v1", "services"),
@@ -38,6 +44,7 @@ pub(crate) const SOURCES: [FeedSource; 8] = [
     source("", "v1", "pods"),
     source("networking.k8s.io", "v1", "networkpolicies"),
     source("skep.io", "v1alpha1", "egressaddresses"),
+    source("policy.networking.k8s.io", "v1alpha2", "clusternetworkpolicies"),
     FeedSource { prefix: "kube-system/", ..source("coordination.k8s.io", "v1", "leases") },
 ];
 
@@ -58,12 +65,13 @@ pub(crate) struct Record {
 /// `None` stands for an object that is deleted, or on which the network does not depend.
 pub(crate) enum Object {
     Namespace(Option<Labels>),
-    Node(Option<(Encoded, NodeRecord)>),
+    Node(Option<(Encoded, (NodeRecord, NodePeer))>),
     /// With its selector, which is empty if the Service gets no endpoints by it.
     Service(Option<(Encoded, Labels)>, Option<HistoryEntry>),
     Slice(Option<(Encoded, SliceRecord)>, Option<HistoryEntry>),
     Pod(Option<PodRecord>),
     Policy(Option<PolicyRecord>),
+    ClusterPolicy(Option<Box<ClusterNetworkPolicy>>),
     /// The namespaces of an EgressAddress.
     Egress(Vec<String>),
     ServerLease {
@@ -112,6 +120,7 @@ impl Record {
                 Some(PolicyRecord { entry: Encoded::of(&now.entry())?, scope: PolicyScope::of(&now, &name)? })
             })),
             6 => Object::Egress(parse::<EgressAddress>(now).map(|now| now.spec.namespaces).unwrap_or_default()),
+            7 => Object::ClusterPolicy(parse(now)),
             _ if name.name.starts_with(peers::SERVER_PREFIX) => Object::ServerLease { exists: now.is_some() },
             _ if name.name.starts_with(peers::REPORT_PREFIX) => {
                 Object::Report(parse::<Lease>(now).map(|lease| Report::of(&lease).unwrap_or_default()))
@@ -127,7 +136,7 @@ fn parse<T: DeserializeOwned>(json: Option<&Bytes>) -> Option<T> {
     serde_json::from_slice(json?).ok()
 }
 
-fn node(node: Node) -> Option<(Encoded, NodeRecord)> {
+fn node(node: Node) -> Option<(Encoded, (NodeRecord, NodePeer))> {
     let entry = Encoded::of(&node.entry())?;
     let status = node.status.unwrap_or_default();
     let record = NodeRecord {
@@ -135,7 +144,9 @@ fn node(node: Node) -> Option<(Encoded, NodeRecord)> {
         has_feature: status.declared_features.iter().flatten().any(|feature| feature == NODE_FEATURE),
         is_skep: status.node_info.is_some_and(|info| info.kubelet_version.contains("+skep")),
     };
-    Some((entry, record))
+    let addresses =
+        status.addresses.into_iter().flatten().filter_map(|one| one.address.parse().ok()).take(PEER_ADDRESSES_MAX);
+    Some((entry, (record, (node.metadata.labels.unwrap_or_default(), addresses.collect()))))
 }
 
 fn service(service: Service) -> Option<(Encoded, Labels)> {

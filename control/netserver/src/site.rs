@@ -93,6 +93,11 @@ impl ReportSite {
             ["wait", "networkpolicies", namespace, name] => {
                 self.wait(&named("/apis/networking.k8s.io/v1", "networkpolicies", namespace, name).await?, None).await
             }
+            ["wait", resource @ "clusternetworkpolicies", name] => {
+                let path =
+                    format!("/apis/policy.networking.k8s.io/v1alpha2/{resource}?fieldSelector=metadata.name%3D{name}");
+                self.wait(&list(caller, &path).await?, None).await
+            }
             _ => Err(refusal(StatusCode::NOT_FOUND, "the server could not find the requested resource")),
         }
     }

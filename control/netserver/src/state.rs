@@ -9,6 +9,7 @@ use skep_netstream::v1::{Commit, Kind};
 use skep_netstream::{Key, hash, namespace_value};
 use tokio::time::Instant;
 
+use crate::cluster_policies::ClusterPolicies;
 use crate::follower::Follower;
 use crate::history::History;
 use crate::interest::{Effect, Interest, NodeId};
@@ -27,6 +28,7 @@ pub(crate) struct State {
     pub(crate) floor: u64,
     pub(crate) log: Log,
     pub(crate) interest: Interest,
+    cluster_policies: ClusterPolicies,
     pub(crate) services: Services,
     pub(crate) history: History,
     pub(crate) nodes: HashMap<NodeId, Progress>,
@@ -101,6 +103,11 @@ impl State {
             }
             Object::Node(node) => {
                 let ((entry, record), id) = (node.unzip(), hash(&name.name));
+                let (record, peer) = record.unzip();
+                let mut is_changed = false;
+                for (name, policy) in self.cluster_policies.set_node(&name.name, peer) {
+                    is_changed |= self.interest.set_policy(name, Some(policy), notify).is_some();
+                }
                 match record {
                     Some(record) => {
                         self.nodes.entry(id).or_insert_with(|| Progress::new(name.name.clone(), record)).record =
@@ -108,7 +115,7 @@ impl State {
                     }
                     None => drop(self.nodes.remove(&id)),
                 }
-                self.log.set(Key::new(Kind::Node, name), entry, at, now)
+                self.log.set(Key::new(Kind::Node, name), entry, at, now) || is_changed
             }
             Object::Service(service, change) => {
                 let (entry, selector) = service.unzip();
@@ -126,9 +133,13 @@ impl State {
             }
             Object::Pod(pod) => self.interest.set_pod(name, pod, notify),
             Object::Policy(policy) => {
-                let namespace = name.namespace.clone();
-                let is_changed = self.interest.set_policy(name, policy, notify);
-                self.set_namespace_entry(&namespace, at, now) || is_changed
+                let namespaces = self.interest.set_policy(name, policy, notify);
+                self.set_namespace_entries(namespaces, at, now)
+            }
+            Object::ClusterPolicy(policy) => {
+                let policy = self.cluster_policies.set_policy(&name, policy.map(|policy| *policy));
+                let namespaces = self.interest.set_policy(name, policy, notify);
+                self.set_namespace_entries(namespaces, at, now)
             }
             Object::Egress(namespaces) => self.interest.set_egress(&name.name, namespaces, notify),
             Object::ServerLease { exists } => {
@@ -143,6 +154,14 @@ impl State {
                 false
             }
         }
+    }
+
+    /// Takes the result of [`Interest::set_policy`]. Returns whether the policy has changed.
+    fn set_namespace_entries(&mut self, names: Option<Vec<String>>, at: u64, now: Instant) -> bool {
+        for name in names.iter().flatten() {
+            self.set_namespace_entry(name, at, now);
+        }
+        names.is_some()
     }
 
     fn set_namespace_entry(&mut self, name: &str, at: u64, now: Instant) -> bool {

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::networking::v1::IngressClass;
-use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use kube::api::{ApiResource, DynamicObject, GroupVersionKind, Patch, PatchParams, PostParams};
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, PostParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::{from_value, json};
 use skep_controllers::GATEWAY_CONTROLLER;
 
 use self::definitions::GROUP;
+use crate::definition::define;
 use crate::storage::unless_present;
 
 /// The name of both classes.
@@ -62,23 +62,4 @@ async fn create_missing(client: Client) -> Result<()> {
         }
         tokio::time::sleep(RETRY).await;
     }
-}
-
-async fn define(api: &Api<CustomResourceDefinition>, definition: &CustomResourceDefinition) -> Result<()> {
-    let name = definition.name_any();
-    let create = async {
-        // Upstream's policy for upgrades would refuse ours before the API says that it exists.
-        if api.get_metadata_opt(&name).await?.is_some() {
-            return Ok(());
-        }
-        api.create(&PostParams::default(), definition).await?;
-        // No manager owns the spec, so upstream's definition can be applied over it without a
-        // conflict. Without any entry, the first apply would find that a previous manager owns
-        // everything.
-        let entry = json!({"manager": "skep", "operation": "Update", "apiVersion": "apiextensions.k8s.io/v1",
-            "fieldsType": "FieldsV1", "fieldsV1": {"f:spec": {"f:group": {}}}});
-        let patch = Patch::Merge(json!({"metadata": {"managedFields": [entry]}}));
-        api.patch(&name, &PatchParams::default(), &patch).await.map(drop)
-    };
-    unless_present(create.await).with_context(|| format!("create CRD {name}"))
 }

@@ -10,7 +10,9 @@
 
 #![forbid(unsafe_code)]
 
+mod cluster_policy;
 mod credentials;
+mod definition;
 mod discovery;
 mod gateway;
 mod kubeconfig;
@@ -213,6 +215,7 @@ impl ControlPlane {
             startup::retry(|| storage::publish(&publisher)).await?;
         }
         startup::retry(|| load_balancer::publish(&publisher)).await?;
+        cluster_policy::publish(&publisher).await;
         if workers.controllers.ingress {
             gateway::publish(publisher).await;
         }

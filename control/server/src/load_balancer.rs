@@ -4,8 +4,9 @@
 use anyhow::{Context as _, Result};
 use kube::api::PostParams;
 use kube::{Api, Client, ResourceExt as _};
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use crate::definition::{selector, with};
 use crate::storage::unless_present;
 
 /// The CRDs that nodes watch. The files give only the description of `nodeSelector`.
@@ -21,16 +22,8 @@ pub(crate) async fn publish(client: &Client) -> Result<()> {
     for text in FOR_NODES {
         let mut definition: Value = serde_json::from_str(text)?;
         let spec = &mut definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"];
-        let selector = &mut spec["properties"]["nodeSelector"];
-        selector["type"] = "object".into();
-        selector["properties"] = json!({
-            "matchLabels": {"type": "object", "additionalProperties": {"type": "string"}},
-            "matchExpressions": {"type": "array", "items": {"type": "object", "required": ["key", "operator"], "properties": {
-                "key": {"type": "string"},
-                "operator": {"type": "string", "enum": ["In", "NotIn", "Exists", "DoesNotExist"]},
-                "values": {"type": "array", "items": {"type": "string"}},
-            }}},
-        });
+        let described = &mut spec["properties"]["nodeSelector"];
+        *described = with(selector(), "description", described["description"].take());
         definitions.push(serde_json::from_value(definition)?);
     }
     for definition in definitions {

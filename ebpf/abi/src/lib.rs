@@ -11,6 +11,7 @@ mod announce;
 mod balance;
 mod capture;
 mod config;
+mod domain;
 mod endpoint;
 mod event;
 mod figures;
@@ -35,6 +36,7 @@ pub use config::{
     CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_FOLLOWED, CONFIG_FOREIGN, CONFIG_MASQUERADE, CONFIG_WATCHED, Config, Link,
     NODE_OWN, NODE_POD,
 };
+pub use domain::{RESOLVED_PATTERNS_MAX, Resolved, ResolvedKey};
 pub use endpoint::{EP_EXPOSED, EP_TRANSLATED, Endpoint, Mac, PodNetns};
 pub use event::{
     FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowWatch, REASON_ALLOWED, REASON_RESET,
@@ -49,10 +51,10 @@ pub use ip::Ip;
 pub use ipcache::{OVERLAY_VNI, PrefixKey, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL, Remote, TUNNEL_MAC, TUNNEL_PORT};
 pub use map::{
     ABI_VERSION, AFFINITY, ANNOUNCED, ATTEMPTS, BACKENDS, BLOCKS, CAPTURE, CAPTURE_FILTER, CONFIG, CONNECTIONS, CT,
-    CT_CACHE, CT_SHARE, EGRESS, ENDPOINTS, F_MMAPABLE, F_NO_PREALLOC, FIGURES, FLOW_EVENTS, FRAGMENTS, GENERATIONS,
-    IDENTITIES, IPCACHE, LINKS, LOGS, MAGLEV, MAPS, METRICS, MapKind, MapSpec, NAMES, NAT, NODE_ADDRS, PACKETS,
-    POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, ROUTE_MTU, SOCK_ORIGIN, SOURCES, SUSPECTS, SVC, TURNS, UDP_ORIGIN,
-    WATCHES, size,
+    CT_CACHE, CT_SHARE, DOMAINS, EGRESS, ENDPOINTS, F_MMAPABLE, F_NO_PREALLOC, FIGURES, FLOW_EVENTS, FRAGMENTS,
+    GENERATIONS, IDENTITIES, IPCACHE, LINKS, LOGS, MAGLEV, MAPS, METRICS, MapKind, MapSpec, NAMES, NAT, NODE_ADDRS,
+    PACKETS, POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, RESOLVED, ROUTE_MTU, SOCK_ORIGIN, SOURCES,
+    SUSPECTS, SVC, TURNS, UDP_ORIGIN, WATCHES, size,
 };
 pub use metric::{Counter, Metric};
 pub use name::{NAME_ENDPOINT, NAME_LEN_MAX, NAME_NODE, NAME_POLICY, NAME_SERVICE, Name, NameKey};
@@ -60,9 +62,11 @@ pub use nat::{NAT_ENDED, NAT_FORWARD, NAT_REVERSE, NatFlow, NatKey};
 pub use net::{Be16, Ip4, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP};
 pub use origin::{Origin, PARKING_PORT, SOCK_COUNTED, SockOrigin, UdpOriginKey};
 pub use policy::{
+    ACTION_ACCEPT, ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCK_OF_NAMESPACES, BlockKey,
     BlockPrefix, EP_EGRESS, EP_INGRESS, FRAGMENT_ARRIVED, FRAGMENT_POLICY, FRAGMENT_TRANSLATED, FragmentKey,
-    FragmentPorts, PEER_ANY_POD, PEER_ANYONE, POLICY_ALLOW, POLICY_BITS, POLICY_BITS_PEER, POLICY_BITS_PROTO,
-    POLICY_DENY, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyEpoch, PolicyKey, PolicyPrefix, PolicyRow,
+    FragmentPorts, PEER_ANY_POD, PEER_ANYONE, POLICY_BITS, POLICY_BITS_PEER, POLICY_BITS_PROTO, POLICY_EGRESS,
+    POLICY_INGRESS, Peer, PolicyEpoch, PolicyKey, PolicyPrefix, PolicyRow, PolicyRule, TIER_ADMIN, TIER_BASELINE,
+    TIER_DEFAULT, TIER_NETWORK_POLICY, Versioned,
 };
 pub use route::{RouteKey, RoutePrefix};
 pub use service::{
@@ -125,9 +129,12 @@ layout! {
     Name = 256,
     PolicyKey = 12,
     PolicyPrefix = 16,
-    PolicyRow = 8,
-    Peer = 8,
-    BlockPrefix = 20,
+    Versioned<PolicyRow> = 40,
+    Versioned<Peer> = 24,
+    Versioned<u32> = 16,
+    BlockPrefix = 24,
+    ResolvedKey = 20,
+    Resolved = 308,
     PolicyEpoch = 8,
     CtKey = 40,
     Ct = 16,

@@ -4,13 +4,14 @@ use crate::{
     Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockPrefix, CT_WAYS, Capture,
     Config, Counter, Ct, CtBucket, CtKey, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow,
     Metric, Name, NameKey, NatFlow, NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey,
-    Remote, RoutePrefix, RuleKey, ServiceFigures, SockOrigin, SourcePrefix, Svc, SvcKey, UdpOriginKey, WATCHES_MAX,
+    Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, ServiceFigures, SockOrigin, SourcePrefix, Svc, SvcKey,
+    UdpOriginKey, Versioned, WATCHES_MAX,
 };
 
 /// Incremented when a map's layout or meaning changes. The daemon then repopulates its own maps
 /// (ADR 166) and copies those that programs write. Their values may only grow at the end, where 0
 /// must mean the previous behaviour. A map with a new meaning needs a new name.
-pub const ABI_VERSION: u32 = 13;
+pub const ABI_VERSION: u32 = 14;
 
 /// `BPF_F_NO_PREALLOC`.
 pub const F_NO_PREALLOC: u32 = 1;
@@ -65,6 +66,10 @@ pub mod size {
     pub const BLOCKS: usize = 65_536;
     /// `POLICY`.
     pub const POLICY: usize = 1_048_576;
+    /// `DOMAINS`.
+    pub const DOMAINS: usize = 32_768;
+    /// `RESOLVED`.
+    pub const RESOLVED: usize = 131_072;
     /// `CT`.
     pub const CT: usize = 262_144;
     /// `CT_CACHE`, in buckets.
@@ -196,11 +201,20 @@ pub const ANNOUNCED: MapSpec =
 /// Pods that leave the cluster with an egress address.
 pub const EGRESS: MapSpec = map::<Ip, Egress>("EGRESS", MapKind::Hash, F_NO_PREALLOC, size::EGRESS);
 /// Pods of the cluster, with their identities.
-pub const IDENTITIES: MapSpec = map::<Ip, Peer>("IDENTITIES", MapKind::Hash, F_NO_PREALLOC, size::IDENTITIES);
-/// CIDRs of policy `ipBlock` peers.
-pub const BLOCKS: MapSpec = map::<BlockPrefix, u32>("BLOCKS", MapKind::LpmTrie, F_NO_PREALLOC, size::BLOCKS);
-/// Allowed traffic, by identities and ports.
-pub const POLICY: MapSpec = map::<PolicyPrefix, PolicyRow>("POLICY", MapKind::LpmTrie, F_NO_PREALLOC, size::POLICY);
+pub const IDENTITIES: MapSpec =
+    map::<Ip, Versioned<Peer>>("IDENTITIES", MapKind::Hash, F_NO_PREALLOC, size::IDENTITIES);
+/// CIDRs that are peers in policies.
+pub const BLOCKS: MapSpec = map::<BlockPrefix, Versioned<u32>>("BLOCKS", MapKind::LpmTrie, F_NO_PREALLOC, size::BLOCKS);
+/// Rules of policies, by identities and ports.
+pub const POLICY: MapSpec =
+    map::<PolicyPrefix, Versioned<PolicyRow>>("POLICY", MapKind::LpmTrie, F_NO_PREALLOC, size::POLICY);
+/// The last committed transaction of `IDENTITIES`, `BLOCKS` and `POLICY`.
+pub const POLICY_VERSION: MapSpec = map::<u32, u64>("POLICY_VERSION", MapKind::Array, 0, 1);
+/// Peer ids of the `domainNames` in policies, by their lower-case text without a final dot. Only the
+/// DNS server reads it.
+pub const DOMAINS: MapSpec = map::<Name, u32>("DOMAINS", MapKind::Hash, F_NO_PREALLOC, size::DOMAINS);
+/// The addresses that pods have got for names in `DOMAINS`. The DNS server writes it.
+pub const RESOLVED: MapSpec = map::<ResolvedKey, Resolved>("RESOLVED", MapKind::Hash, F_NO_PREALLOC, size::RESOLVED);
 /// Generation of the policy.
 pub const POLICY_STATE: MapSpec = map::<u32, PolicyEpoch>("POLICY_STATE", MapKind::Array, 0, 1);
 /// Established flows of policy-enforced endpoints that were evicted from `CT_CACHE`. Nothing is
@@ -242,7 +256,7 @@ pub const NAMES: MapSpec = map::<NameKey, Name>("NAMES", MapKind::Hash, F_NO_PRE
 pub const LOGS: MapSpec = map::<(), ()>("AYA_LOGS", MapKind::RingBuf, 0, 1 << 17);
 
 /// Every map of a node.
-pub const MAPS: [MapSpec; 40] = [
+pub const MAPS: [MapSpec; 43] = [
     SVC,
     BACKENDS,
     MAGLEV,
@@ -270,7 +284,10 @@ pub const MAPS: [MapSpec; 40] = [
     IDENTITIES,
     BLOCKS,
     POLICY,
+    POLICY_VERSION,
     POLICY_STATE,
+    DOMAINS,
+    RESOLVED,
     CT,
     CT_CACHE,
     CT_SHARE,

@@ -1,4 +1,4 @@
-//! Network policy: identities of pods, address blocks, and rows of allowed traffic.
+//! Network policy: identities of pods, address blocks, and the rules that match between them.
 
 use crate::{Be16, Ip};
 
@@ -17,10 +17,28 @@ pub const POLICY_INGRESS: u8 = 0;
 /// Direction of [`PolicyKey::direction`]: connections by the subject.
 pub const POLICY_EGRESS: u8 = 1;
 
-/// Verdict of [`PolicyRow::verdict`]: the traffic may pass, unless another matching row denies it.
-pub const POLICY_ALLOW: u8 = 1;
-/// Verdict of [`PolicyRow::verdict`]: the traffic is dropped.
-pub const POLICY_DENY: u8 = 2;
+/// [`PolicyRule::action`]: the traffic passes.
+pub const ACTION_ACCEPT: u8 = 1;
+/// [`PolicyRule::action`]: the next tier decides. After the last one, the traffic passes.
+pub const ACTION_PASS: u8 = 2;
+/// [`PolicyRule::action`]: the traffic is dropped.
+pub const ACTION_DENY: u8 = 3;
+
+/// [`PolicyRule::tier`]: no policy's rule. It accepts the traffic of pods that are not isolated.
+pub const TIER_DEFAULT: u8 = 0;
+/// [`PolicyRule::tier`]: ClusterNetworkPolicies of the tier Baseline.
+pub const TIER_BASELINE: u8 = 1;
+/// [`PolicyRule::tier`]: NetworkPolicies.
+pub const TIER_NETWORK_POLICY: u8 = 2;
+/// [`PolicyRule::tier`]: ClusterNetworkPolicies of the tier Admin.
+pub const TIER_ADMIN: u8 = 3;
+
+/// [`BlockKey::owner`]: an `ipBlock` of NetworkPolicies.
+pub const BLOCK_OF_NAMESPACES: u32 = 0;
+/// [`BlockKey::owner`]: a network of ClusterNetworkPolicies. Tenants' blocks do not divide these.
+pub const BLOCK_OF_CLUSTER: u32 = 1;
+/// Prefix length of a [`BlockKey`] for all addresses. A block has up to 128 bits more.
+pub const BLOCK_BITS_OWNER: u32 = 32;
 
 /// Prefix length of a [`PolicyKey`] for all protocols.
 pub const POLICY_BITS_PEER: u32 = 72;
@@ -55,18 +73,99 @@ pub struct PolicyPrefix {
     pub key: PolicyKey,
 }
 
-/// Value of `POLICY`.
+/// A value before and after the last transaction that changed it (ADR 320). A trie aligns its
+/// values only as far as the length of its keys does.
+#[repr(C, packed(4))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Versioned<T> {
+    /// The value of `POLICY_VERSION` that commits the transaction; host order.
+    pub since: u64,
+    /// The value until then.
+    pub before: T,
+    /// The value from then on.
+    pub after: T,
+}
+
+impl<T: Copy> Versioned<T> {
+    /// The value while `POLICY_VERSION` is `version`.
+    #[inline(always)]
+    pub const fn at(&self, version: u64) -> T {
+        if version < self.since { self.before } else { self.after }
+    }
+}
+
+/// A rule of a policy. All zeros stand for no rule.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PolicyRule {
+    /// Id of the policy; 0 in [`TIER_DEFAULT`].
+    pub policy: u32,
+    /// Of two rules that match, the one with the higher value wins. From the highest bit: the tier
+    /// (4 bits), the inverted priority (10), the inverted index (16) and the action (2).
+    precedence: u32,
+}
+
+impl PolicyRule {
+    const PRIORITY_MAX: u16 = 0x3ff;
+
+    /// A priority above 1,023 counts as that.
+    pub fn new(policy: u32, tier: u8, priority: u16, index: u16, action: u8) -> Self {
+        let order = u32::from(Self::PRIORITY_MAX.saturating_sub(priority)) << 16 | u32::from(!index);
+        Self { policy, precedence: u32::from(tier) << 28 | order << 2 | u32::from(action) }
+    }
+
+    /// `TIER_*`.
+    pub const fn tier(self) -> u8 {
+        (self.precedence >> 28) as u8
+    }
+
+    /// Index among the policy's rules for the direction.
+    #[inline(always)]
+    pub const fn index(self) -> u16 {
+        !((self.precedence >> 2) as u16)
+    }
+
+    /// `ACTION_*`; 0 for no rule.
+    #[inline(always)]
+    pub const fn action(self) -> u8 {
+        (self.precedence & 3) as u8
+    }
+
+    #[inline(always)]
+    const fn or_earlier(self, other: Self) -> Self {
+        if other.precedence > self.precedence { other } else { self }
+    }
+}
+
+/// Value of `POLICY`: the first rules that match all traffic of its key.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PolicyRow {
-    /// Id of the policy that the row comes from.
-    pub policy: u32,
-    /// Index of the rule in the policy.
-    pub index: u16,
-    /// [`POLICY_ALLOW`] or [`POLICY_DENY`].
-    pub verdict: u8,
-    /// Zero.
-    pub pad: u8,
+    /// In the tier Admin.
+    pub admin: PolicyRule,
+    /// In the other tiers. An isolated pod's rows have only rules of NetworkPolicies here.
+    pub other: PolicyRule,
+}
+
+impl PolicyRow {
+    /// The first rules for traffic that matches both rows.
+    #[inline(always)]
+    #[must_use]
+    pub const fn merge(self, row: Self) -> Self {
+        Self { admin: self.admin.or_earlier(row.admin), other: self.other.or_earlier(row.other) }
+    }
+
+    /// The rule that decides.
+    #[inline(always)]
+    pub const fn decider(self) -> PolicyRule {
+        if matches!(self.admin.action(), ACTION_ACCEPT | ACTION_DENY) { self.admin } else { self.other }
+    }
+
+    /// Whether the traffic passes. Without any rule, it does not.
+    #[inline(always)]
+    pub const fn allows(self) -> bool {
+        matches!(self.decider().action(), ACTION_ACCEPT | ACTION_PASS)
+    }
 }
 
 /// Value of `IDENTITIES`, whose key is a pod's address.
@@ -79,14 +178,24 @@ pub struct Peer {
     pub namespace: u32,
 }
 
+/// Key of `BLOCKS` without its prefix length.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct BlockKey {
+    /// [`BLOCK_OF_NAMESPACES`] or [`BLOCK_OF_CLUSTER`].
+    pub owner: u32,
+    /// The address.
+    pub addr: Ip,
+}
+
 /// Key of `BLOCKS`, whose value is the block's id.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockPrefix {
-    /// Length of the prefix, of 128 bits; host order.
+    /// Length of the prefix of `key`; host order.
     pub bits: u32,
-    /// The address, without alignment.
-    pub addr: [u8; 16],
+    /// The key.
+    pub key: BlockKey,
 }
 
 /// The one row of `POLICY_STATE`.

@@ -51,7 +51,8 @@ pub use packet::{
     ETH_LEN, Frame, HEADERS_LEN, HOP_LEN, IpHeader, Malformed, Packet, Part, Ports, TCP_ACK, TCP_SYN, opens_flow,
 };
 pub use policy::{
-    End, NAMES_MAX, Policies, Verdict, allows, enforce, evaluate, is_enforced, is_related, passes_by_cache,
+    End, Policies, Search, Verdict, allows, enforce, evaluate, evaluate_direction, is_enforced, is_related,
+    passes_by_cache,
 };
 pub use relay::{RELAY_V4_LEN, RELAY_V6_LEN, Relayed};
 pub use reply::{Cause, REPLY_MAX, REPLY_MIN, Reply, refusal};

@@ -5,8 +5,9 @@
 //! bytes of stack.
 
 use skep_abi::{
-    CT_DENIED, Ct, EP_EGRESS, EP_INGRESS, Ip, PEER_ANY_POD, PEER_ANYONE, POLICY_ALLOW, POLICY_DENY, POLICY_EGRESS,
-    POLICY_INGRESS, Peer, PolicyKey,
+    ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCK_OF_NAMESPACES, BlockPrefix, CT_DENIED, Ct, EP_EGRESS,
+    EP_INGRESS, Ip, PEER_ANY_POD, PEER_ANYONE, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyPrefix,
+    PolicyRow, PolicyRule, RESOLVED_PATTERNS_MAX,
 };
 
 use crate::conntrack::{
@@ -17,18 +18,25 @@ use crate::ct_cache::Slot;
 use crate::flow::Flow;
 use crate::verdict_cache::{CachedVerdict, VerdictKind};
 
-/// Maximum number of peer ids that can match one address.
-pub const NAMES_MAX: usize = 5;
+/// Evaluations of a flow that a commit may interrupt before its packet is dropped.
+const ATTEMPTS: usize = 3;
 
-/// The policy tables.
+/// The policy tables. Their values are read as they are at the version of a [`Search`].
 pub trait Policies: Flows {
-    /// Combined verdicts, as bits, of the rows that match a key with any of these peers. Peers of 0
-    /// after the first one are ignored.
-    fn verdicts(&self, key: &PolicyKey, peers: &[u32; NAMES_MAX]) -> u8;
+    /// The last committed version.
+    fn version(&self) -> u64;
+    /// Lends out the scratch space for an evaluation.
+    fn with_search<T>(&self, evaluate: impl FnOnce(&mut Search) -> T) -> Option<T>;
+    /// Merges the row for the search's key and this peer into what it has found.
+    fn add_row(&self, search: &mut Search, peer: u32);
     /// Identity and namespace of the pod that has an address; zeros if there is none.
-    fn peer(&self, addr: &Ip) -> Peer;
-    /// The smallest address block that contains an address; 0 if there is none.
-    fn block(&self, addr: &Ip) -> u32;
+    fn peer(&self, addr: &Ip, search: &Search) -> Peer;
+    /// The smallest address block for the search's `block`; 0 if there is none.
+    fn block(&self, search: &Search) -> u32;
+    /// Sets the search's `domains`, for the address that the pod `own` connects to.
+    fn find_domains(&self, search: &mut Search, own: &Ip, other: &Ip);
+    /// Counts a hit of a rule.
+    fn count_hit(&self, rule: PolicyRule, direction: u8);
     /// Whether an address is the node's own.
     fn is_node(&self, addr: &Ip) -> bool;
     /// Whether the packet comes from the host stack. Only that may use the node's addresses.
@@ -44,20 +52,49 @@ pub trait Policies: Flows {
     fn put_verdict(&self, verdict: &CachedVerdict);
     /// [`evaluate`]; tables may override it with a function that the verifier checks separately.
     #[inline(always)]
-    fn evaluate(&self, flow: &Flow, src: &End, dst: &End, opened: Option<bool>) -> Verdict
+    fn evaluate(&self, flow: &Flow, src: &End, dst: &End, opened: Option<bool>, is_open: bool) -> Verdict
     where
         Self: Sized,
     {
-        evaluate(self, flow, src, dst, opened)
+        evaluate(self, flow, src, dst, opened, is_open)
+    }
+    /// [`evaluate_direction`]; tables may override it like [`Policies::evaluate`].
+    #[inline(always)]
+    fn evaluate_direction(&self, flow: &Flow, src: &End, dst: &End, as_sent: bool, search: &mut Search) -> Verdict
+    where
+        Self: Sized,
+    {
+        evaluate_direction(self, flow, [src, dst], as_sent, search)
     }
     /// [`allows`]; tables may override it with a function that the verifier checks separately.
     #[inline(always)]
-    fn allows(&self, key: &PolicyKey, own: &Ip, other: &Ip) -> bool
+    fn allows(&self, search: &mut Search, own: &Ip, other: &Ip) -> bool
     where
         Self: Sized,
     {
-        allows(self, key, own, other)
+        allows(self, search, own, other)
     }
+}
+
+/// The state of an evaluation. It is too large for a program's stack.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Search {
+    /// The committed version.
+    pub version: u64,
+    /// The key for `POLICY`.
+    pub row: PolicyPrefix,
+    /// The key for `BLOCKS`.
+    pub block: BlockPrefix,
+    /// Peer ids of the domain names that the pod has resolved the address for, or zeros. Their TTL
+    /// has not ended, unless the connection `is_open`.
+    pub domains: [u32; RESOLVED_PATTERNS_MAX],
+    /// The first rules of the rows so far.
+    pub found: PolicyRow,
+    /// Whether the connection was allowed before.
+    pub is_open: bool,
+    /// [`Policies::is_from_stack`].
+    pub is_from_stack: bool,
 }
 
 /// One end of a flow, if it is an endpoint of this node; else zeros.
@@ -125,6 +162,8 @@ pub fn enforce<T: Policies>(tables: &T, flow: &Flow, src: &End, dst: &End) -> Ve
     if flow.src == flow.dst {
         return Verdict::Pass;
     }
+    // Read first, so that no verdict of older tables is stored with a newer generation.
+    let generation = tables.epoch().generation;
     let known = &mut CtLookup::default();
     lookup_cache(tables, flow, known);
     // A new connection may have an old entry in `CT`. It is replaced when this one moves there.
@@ -137,9 +176,9 @@ pub fn enforce<T: Policies>(tables: &T, flow: &Flow, src: &End, dst: &End) -> Ve
         }
         lookup_table(tables, known);
     }
-    let verdict = judge(tables, flow, src, dst, known);
+    let verdict = judge(tables, flow, [src, dst], known, generation);
     if verdict == Verdict::Pass && known.entry.location == CtLocation::Table && flow.is_steady() {
-        cache_verdict(tables, flow, VerdictKind::Packet);
+        cache_verdict(tables, flow, VerdictKind::Packet, generation);
     }
     verdict
 }
@@ -150,8 +189,8 @@ fn is_verdict_cached<T: Policies>(tables: &T, flow: &Flow, kind: VerdictKind) ->
 }
 
 #[inline(never)]
-fn cache_verdict<T: Policies>(tables: &T, flow: &Flow, kind: VerdictKind) {
-    tables.put_verdict(&CachedVerdict::new(flow, kind, tables.epoch().generation, moment(tables.ticks())));
+fn cache_verdict<T: Policies>(tables: &T, flow: &Flow, kind: VerdictKind, generation: u32) {
+    tables.put_verdict(&CachedVerdict::new(flow, kind, generation, moment(tables.ticks())));
 }
 
 /// The verdict by the flow's entry. Without an entry, or after a change of policy, the policies
@@ -159,9 +198,9 @@ fn cache_verdict<T: Policies>(tables: &T, flow: &Flow, kind: VerdictKind) {
 /// entry, the pod's socket tells. If there is no such socket, the policies must allow both
 /// directions.
 #[inline(always)]
-fn judge<T: Policies>(tables: &T, flow: &Flow, src: &End, dst: &End, lookup: &CtLookup) -> Verdict {
+fn judge<T: Policies>(tables: &T, flow: &Flow, [src, dst]: [&End; 2], lookup: &CtLookup, generation: u32) -> Verdict {
     let CtLookup { key, entry, from_low } = lookup;
-    let (from_low, now_s, generation) = (*from_low, tables.now_s(), tables.epoch().generation);
+    let (from_low, now_s) = (*from_low, tables.now_s());
     let known = entry.location != CtLocation::Missing && !is_expired(flow.proto, &entry.ct, now_s);
     let forward = is_from_origin(entry.ct.flags, from_low);
     let reopens = flow.is_syn() && (!forward || is_closing(entry.ct.flags) || entry.ct.flags & CT_DENIED != 0);
@@ -179,9 +218,9 @@ fn judge<T: Policies>(tables: &T, flow: &Flow, src: &End, dst: &End, lookup: &Ct
     if !current {
         let kind = opened.map(VerdictKind::opened);
         if !kind.is_some_and(|kind| is_verdict_cached(tables, flow, kind)) {
-            verdict = tables.evaluate(flow, src, dst, opened);
+            verdict = tables.evaluate(flow, src, dst, opened, goes_on && entry.ct.flags & CT_DENIED == 0);
             if let (Verdict::Pass, Some(kind)) = (verdict, kind) {
-                cache_verdict(tables, flow, kind);
+                cache_verdict(tables, flow, kind, generation);
             }
         }
     }
@@ -218,41 +257,95 @@ pub fn is_related<T: Policies>(tables: &T, reported: &Flow) -> bool {
 /// The policies' verdict on a connection that the packet's source has opened, or with `Some(false)`
 /// its destination. If the opener is unknown, the policies must allow both directions.
 #[inline(always)]
-pub fn evaluate<T: Policies>(tables: &T, flow: &Flow, src: &End, dst: &End, opened: Option<bool>) -> Verdict {
-    let verdict = evaluate_direction(tables, flow, src, dst, opened.unwrap_or(true));
-    if verdict == Verdict::Pass && opened.is_none() {
-        return evaluate_direction(tables, flow, src, dst, false);
-    }
-    verdict
+pub fn evaluate<T: Policies>(
+    tables: &T,
+    flow: &Flow,
+    src: &End,
+    dst: &End,
+    opened: Option<bool>,
+    is_open: bool,
+) -> Verdict {
+    let attempts = |search: &mut Search| {
+        (search.is_open, search.row.bits, search.row.key.proto) = (is_open, POLICY_BITS, flow.proto);
+        search.is_from_stack = tables.is_from_stack();
+        (0..ATTEMPTS).find_map(|_| {
+            search.version = tables.version();
+            let mut verdict = tables.evaluate_direction(flow, src, dst, opened.unwrap_or(true), search);
+            if verdict == Verdict::Pass && opened.is_none() {
+                verdict = tables.evaluate_direction(flow, src, dst, false, search);
+            }
+            // After a commit, the daemon deletes entries that the older version needs.
+            (tables.version() == search.version).then_some(verdict)
+        })
+    };
+    tables.with_search(attempts).flatten().unwrap_or(denied(dst))
 }
 
+/// The verdict on a connection that the packet's source has opened, or else its destination.
 #[inline(always)]
-fn evaluate_direction<T: Policies>(tables: &T, flow: &Flow, src: &End, dst: &End, as_sent: bool) -> Verdict {
+pub fn evaluate_direction<T: Policies>(
+    tables: &T,
+    flow: &Flow,
+    [src, dst]: [&End; 2],
+    as_sent: bool,
+    search: &mut Search,
+) -> Verdict {
     let (from, to, port) =
         if as_sent { (&flow.src, &flow.dst, flow.dst_port) } else { (&flow.dst, &flow.src, flow.src_port) };
-    let (opener, target) = if as_sent { (src.flags, dst.flags) } else { (dst.flags, src.flags) };
+    let (opener, target) = if as_sent { (src, dst) } else { (dst, src) };
     // Protocols without ports match only all-port rows. An ICMP echo id is not a port.
-    let key = |direction| PolicyKey { subject: 0, peer: 0, direction, proto: flow.proto, port };
-    if opener & EP_EGRESS != 0 && !tables.allows(&key(POLICY_EGRESS), from, to) {
+    (search.row.key.direction, search.row.key.port) = (POLICY_EGRESS, port);
+    if opener.flags & EP_EGRESS != 0 && !tables.allows(search, from, to) {
         return Verdict::Egress;
     }
-    let by_node = (!as_sent || tables.is_from_stack()) && tables.is_node(from);
-    if target & EP_INGRESS != 0 && !by_node && !tables.allows(&key(POLICY_INGRESS), to, from) {
+    search.row.key.direction = POLICY_INGRESS;
+    let by_node = (!as_sent || search.is_from_stack) && tables.is_node(from);
+    if target.flags & EP_INGRESS != 0 && !by_node && !tables.allows(search, to, from) {
         return Verdict::Ingress;
     }
     Verdict::Pass
 }
 
-/// Whether a row allows the traffic and none denies it. The peer matches as anyone, as any pod, and
-/// by its namespace, its identity and its address block.
+/// Whether the first matching rules allow the traffic, whose direction, protocol and port are in
+/// `search`. The peer matches as anyone, as any pod, and by its namespace, its identity, its address
+/// blocks and its domain names.
 #[inline(always)]
-pub fn allows<T: Policies>(tables: &T, key: &PolicyKey, own: &Ip, other: &Ip) -> bool {
-    let mut key = *key;
-    key.subject = tables.peer(own).identity;
-    let peer = tables.peer(other);
-    let any_pod = if peer.identity == 0 { PEER_ANYONE } else { PEER_ANY_POD };
-    let names = [PEER_ANYONE, any_pod, peer.namespace, peer.identity, tables.block(other)];
-    tables.verdicts(&key, &names) & (POLICY_ALLOW | POLICY_DENY) == POLICY_ALLOW
+pub fn allows<T: Policies>(tables: &T, search: &mut Search, own: &Ip, other: &Ip) -> bool {
+    (search.row.key.subject, search.found) = (tables.peer(own, search).identity, PolicyRow::default());
+    let peer = tables.peer(other, search);
+    if peer.identity != 0 {
+        [PEER_ANY_POD, peer.namespace, peer.identity].into_iter().for_each(|id| tables.add_row(search, id));
+    }
+    tables.add_row(search, PEER_ANYONE);
+    (search.block.bits, search.block.key.addr) = (BLOCK_BITS_OWNER + 128, *other);
+    add_block(tables, search, BLOCK_OF_NAMESPACES);
+    if search.row.key.direction == POLICY_EGRESS {
+        add_block(tables, search, BLOCK_OF_CLUSTER);
+        tables.find_domains(search, own, other);
+        for index in 0..RESOLVED_PATTERNS_MAX {
+            add_peer(tables, search, search.domains[index]);
+        }
+    }
+    if search.found.admin.action() == ACTION_PASS {
+        tables.count_hit(search.found.admin, search.row.key.direction);
+    }
+    if search.found.decider().policy != 0 {
+        tables.count_hit(search.found.decider(), search.row.key.direction);
+    }
+    search.found.allows()
+}
+
+#[inline(always)]
+fn add_block<T: Policies>(tables: &T, search: &mut Search, owner: u32) {
+    search.block.key.owner = owner;
+    add_peer(tables, search, tables.block(search));
+}
+
+#[inline(always)]
+fn add_peer<T: Policies>(tables: &T, search: &mut Search, id: u32) {
+    if id != 0 {
+        tables.add_row(search, id);
+    }
 }
 
 /// The direction to report for a flow that is denied.

@@ -6,12 +6,13 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use skep_abi::{
-    Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, Capture, Config, Counter, Ct,
-    CtBucket, CtKey, Egress, Endpoint, F_MMAPABLE, F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey, FragmentPorts, Ip,
-    Link, MaglevRow, Metric, NatFlow, NatKey, Origin, PacketHeader, Peer, PodNetns, PolicyEpoch, PolicyKey, PolicyRow,
-    Remote, RouteKey, RuleKey, ServiceFigures, SockOrigin, Source, Svc, SvcKey, UdpOriginKey, WATCHES_MAX, size,
+    Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockKey, Capture, Config, Counter,
+    Ct, CtBucket, CtKey, Egress, Endpoint, F_MMAPABLE, F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey, FragmentPorts,
+    Ip, Link, MaglevRow, Metric, NatFlow, NatKey, Origin, PacketHeader, Peer, PodNetns, PolicyEpoch, PolicyKey,
+    PolicyRow, Remote, Resolved, ResolvedKey, RouteKey, RuleKey, ServiceFigures, SockOrigin, Source, Svc, SvcKey,
+    UdpOriginKey, Versioned, WATCHES_MAX, size,
 };
-use skep_logic::{CachedVerdict, Frame, Reply, VERDICT_CACHE_ROWS};
+use skep_logic::{Search, CachedVerdict, Frame, Reply, VERDICT_CACHE_ROWS};
 
 use crate::capture::Snapshot;
 use crate::flow_cache::{CachedFlow, SLOTS, Trace};
@@ -63,11 +64,15 @@ pub static CONFIG: Array<Config, 1> = Array::new();
 #[btf_map]
 pub static METRICS: PerCpuArray<Counter, { Metric::ROWS as usize }> = PerCpuArray::new();
 #[btf_map]
-pub static IDENTITIES: HashMap<Ip, Peer, { size::IDENTITIES }, { F_NO_PREALLOC as usize }> = HashMap::new();
+pub static IDENTITIES: HashMap<Ip, Versioned<Peer>, { size::IDENTITIES }, { F_NO_PREALLOC as usize }> = HashMap::new();
 #[btf_map]
-pub static BLOCKS: LpmTrie<[u8; 16], u32, { size::BLOCKS }> = LpmTrie::new();
+pub static BLOCKS: LpmTrie<BlockKey, Versioned<u32>, { size::BLOCKS }> = LpmTrie::new();
 #[btf_map]
-pub static POLICY: LpmTrie<PolicyKey, PolicyRow, { size::POLICY }> = LpmTrie::new();
+pub static POLICY: LpmTrie<PolicyKey, Versioned<PolicyRow>, { size::POLICY }> = LpmTrie::new();
+#[btf_map]
+pub static POLICY_VERSION: Array<u64, 1> = Array::new();
+#[btf_map]
+pub static RESOLVED: HashMap<ResolvedKey, Resolved, { size::RESOLVED }, { F_NO_PREALLOC as usize }> = HashMap::new();
 #[btf_map]
 pub static POLICY_STATE: Array<PolicyEpoch, 1> = Array::new();
 #[btf_map]
@@ -104,6 +109,8 @@ pub static NO_FIGURES: Array<ServiceFigures, 1> = Array::new();
 pub static VERDICT_CACHE: PerCpuArray<[CachedVerdict; VERDICT_CACHE_ROWS], 1> = PerCpuArray::new();
 #[btf_map]
 pub static POLICY_CHECK: PerCpuArray<PolicyCheck, 1> = PerCpuArray::new();
+#[btf_map]
+pub static POLICY_SEARCH: PerCpuArray<Search, 1> = PerCpuArray::new();
 #[btf_map]
 pub static FRAME: PerCpuArray<Frame, 1> = PerCpuArray::new();
 /// Per CPU, because tc programs do not preempt each other.

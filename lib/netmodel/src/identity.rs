@@ -57,6 +57,9 @@ impl fmt::Display for Identity {
     }
 }
 
+/// IANA numbers of TCP, UDP and SCTP.
+pub(crate) const PROTOCOLS: [u8; 3] = [6, 17, 132];
+
 /// IANA number of a protocol that policies support; TCP if there is none.
 pub(crate) fn proto_number(name: Option<&str>) -> Option<u8> {
     match name {

@@ -5,8 +5,8 @@
 //! not depend on the order of the objects. Host ports of pods ([`HostPorts`]) are treated like
 //! Services. [`Adjustments`] add a node's ejections and slow starts to the result.
 //!
-//! [`PolicyModel`] takes Pods, Namespaces and NetworkPolicies, and returns identities, address
-//! blocks and rows of allowed traffic. [`mod@reference`] evaluates the same objects directly, for
+//! [`PolicyModel`] takes Pods, Namespaces and both kinds of policies, and returns identities,
+//! address blocks and rows of rules. [`mod@reference`] evaluates the same objects directly, for
 //! tests. [`Nodes`] takes Nodes, and [`plan_routing`] computes routes and prefixes for one of them.
 //!
 //! An invalid field is reported as a [`Problem`], and the rest of the object is used. Other API
@@ -47,8 +47,8 @@ pub use model::{Change, Model, Outcome};
 pub use name::{ObjectName, PortName};
 pub use node::{NodeSpec, Nodes};
 pub use policy::{
-    Direction, Enforcement, HAS_POLICIES, PeerIds, PodGroup, PolicyDelta, PolicyModel, PolicyScope, PolicyState, Ports,
-    RowKey, Rule,
+    Action, Block, ClusterNetworkPolicy, ClusterPolicySpec, Direction, Enforcement, HAS_POLICIES, PeerIds, PodGroup,
+    PolicyDelta, PolicyModel, PolicyScope, PolicyState, Ports, Row, RowKey, Rule, Tier,
 };
 pub use problem::{Cause, Problem};
 pub use quota::{Quota, Refusal};

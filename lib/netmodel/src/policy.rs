@@ -1,6 +1,7 @@
-//! Computes identities and rows of allowed traffic from NetworkPolicies (networking.k8s.io/v1),
-//! Pods and Namespaces.
+//! Computes identities and rows of rules from NetworkPolicies (networking.k8s.io/v1),
+//! ClusterNetworkPolicies, Pods and Namespaces.
 
+pub(crate) mod cluster;
 mod group;
 mod model;
 mod parse;
@@ -8,8 +9,9 @@ mod row;
 mod scope;
 mod state;
 
+pub use cluster::{ClusterNetworkPolicy, ClusterPolicySpec};
 pub use model::{HAS_POLICIES, PolicyModel};
-pub use row::{Direction, Enforcement, Ports, RowKey, Rule};
+pub use row::{Action, Block, Direction, Enforcement, Ports, Row, RowKey, Rule, Tier};
 pub use scope::{PodGroup, PolicyScope};
 pub use state::{PeerIds, PolicyDelta, PolicyState};
 

@@ -33,6 +33,10 @@ pub enum Cause {
     /// The field exceeds a limit because of the pods on this node.
     #[error("{0}")]
     LocalLimit(String),
+    /// A rule of a ClusterNetworkPolicy has a part that is not understood. True if the rule denies
+    /// all traffic therefore, and false if it matches none.
+    #[error("invalid or not supported; the rule {}", if *.0 { "denies all traffic" } else { "matches no traffic" })]
+    FailsClosed(bool),
     /// Another Service or pod has this address and port, and takes precedence.
     #[error("{0} is in use by another Service or pod; it is served here once that is gone")]
     Taken(String),

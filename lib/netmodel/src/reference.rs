@@ -1,4 +1,4 @@
-//! Evaluates NetworkPolicies directly from the objects. Tests compare the compiled rows with it.
+//! Evaluates policies directly from the objects. Tests compare the compiled rows with it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,6 +9,9 @@ use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, Network
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use crate::policy::cluster::{ClusterPeer, ClusterRule, ProtocolMatch};
+use crate::{ClusterNetworkPolicy, Direction};
+
 /// All relevant objects.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
@@ -16,8 +19,10 @@ pub struct Cluster {
     pub namespaces: Vec<Namespace>,
     /// Pods without `hostNetwork`.
     pub pods: Vec<Pod>,
-    /// Policies.
+    /// NetworkPolicies.
     pub policies: Vec<NetworkPolicy>,
+    /// ClusterNetworkPolicies, without peers that select nodes or domain names.
+    pub cluster_policies: Vec<ClusterNetworkPolicy>,
 }
 
 /// One end of a connection.
@@ -40,39 +45,89 @@ pub struct Target<'a> {
 
 /// Whether a connection is allowed. A pod may always connect to its own address.
 pub fn allowed(cluster: &Cluster, from: Party<'_>, to: Party<'_>, target: Target<'_>) -> bool {
-    from.address == to.address || (leaves(cluster, from, to, target) && enters(cluster, from, to, target))
+    [Direction::Egress, Direction::Ingress]
+        .into_iter()
+        .all(|direction| allowed_in(cluster, direction, from, to, target))
 }
 
-fn enters(cluster: &Cluster, from: Party<'_>, to: Party<'_>, target: Target<'_>) -> bool {
-    let Some(pod) = to.pod else { return true };
-    let selecting: Vec<&NetworkPolicy> = selecting(cluster, pod).filter(|policy| has_type(policy, "Ingress")).collect();
-    selecting.is_empty()
-        || selecting.iter().any(|policy| {
-            let rules = policy.spec.iter().flat_map(|spec| spec.ingress.iter().flatten());
-            rules.into_iter().any(|rule| {
-                peers(cluster, policy, rule.from.as_deref(), from)
-                    && ports(rule.ports.as_deref(), target, |name| number(pod, name, target.protocol))
+/// Whether the policies of one end allow a connection: for egress those of `from`, and for ingress
+/// those of `to`.
+pub fn allowed_in(cluster: &Cluster, direction: Direction, from: Party<'_>, to: Party<'_>, target: Target<'_>) -> bool {
+    let (own, other) = if direction == Direction::Ingress { (to, from) } else { (from, to) };
+    let Some(pod) = own.pod.filter(|_| from.address != to.address) else { return true };
+    let tier = |name: &str| {
+        let policies = cluster.cluster_policies.iter().map(|policy| &policy.spec);
+        let policies = policies.filter(|spec| spec.tier == name && cluster_peer(cluster, &spec.subject, own));
+        let rules = policies.flat_map(|spec| {
+            let rules = if direction == Direction::Ingress { &spec.ingress } else { &spec.egress };
+            rules.iter().enumerate().map(|(index, rule)| (spec.priority, index, rule))
+        });
+        let matching = rules.filter(|(_, _, rule)| cluster_rule(cluster, rule, other, to, target));
+        // The API leaves the order within one priority to the implementation.
+        let order = |action: &str| ["Deny", "Pass", "Accept"].iter().position(|one| *one == action);
+        let (_, _, first) = matching.min_by_key(|(priority, index, rule)| (*priority, *index, order(&rule.action)))?;
+        (first.action != "Pass").then(|| first.action == "Accept")
+    };
+    let namespaced = || match direction {
+        Direction::Ingress => enters(cluster, from, pod, target),
+        Direction::Egress => leaves(cluster, pod, to, target),
+    };
+    tier("Admin").or_else(namespaced).or_else(|| tier("Baseline")).unwrap_or(true)
+}
+
+fn cluster_rule(cluster: &Cluster, rule: &ClusterRule, other: Party<'_>, to: Party<'_>, target: Target<'_>) -> bool {
+    let port = i64::from(target.port);
+    let matches = |one: &ProtocolMatch| {
+        let named = one.destination_named_port.as_ref().zip(to.pod);
+        let ports = [("TCP", &one.tcp), ("UDP", &one.udp), ("SCTP", &one.sctp)].into_iter();
+        let mut ports = ports.filter(|(name, _)| *name == target.protocol).flat_map(|(_, ports)| ports);
+        named.is_some_and(|(name, pod)| number(pod, name, target.protocol) == Some(target.port.into()))
+            || ports.any(|ports| {
+                let own = &ports.destination_port;
+                own.number == Some(port) || own.range.is_some_and(|range| (range.start..=range.end).contains(&port))
             })
+    };
+    (rule.protocols.is_empty() || rule.protocols.iter().any(matches))
+        && rule.peers.iter().any(|peer| cluster_peer(cluster, peer, other))
+}
+
+fn cluster_peer(cluster: &Cluster, peer: &ClusterPeer, party: Party<'_>) -> bool {
+    peer.networks.iter().flatten().any(|text| holds(text, party.address))
+        || party.pod.is_some_and(|pod| {
+            peer.namespaces.as_ref().is_some_and(|selector| selects_namespace(cluster, selector, pod))
+                || peer.pods.as_ref().is_some_and(|pods| {
+                    selects(&pods.pod_selector, pod.metadata.labels.as_ref())
+                        && selects_namespace(cluster, &pods.namespace_selector, pod)
+                })
         })
 }
 
-fn leaves(cluster: &Cluster, from: Party<'_>, to: Party<'_>, target: Target<'_>) -> bool {
-    let Some(pod) = from.pod else { return true };
-    let selecting: Vec<&NetworkPolicy> = selecting(cluster, pod).filter(|policy| has_type(policy, "Egress")).collect();
-    selecting.is_empty()
-        || selecting.iter().any(|policy| {
-            let rules = policy.spec.iter().flat_map(|spec| spec.egress.iter().flatten());
-            rules.into_iter().any(|rule| {
-                let list = rule.to.as_deref().unwrap_or_default();
-                // A named port has a number only if the peer matches as a pod, not as an address.
-                let as_pod =
-                    list.is_empty() || list.iter().any(|one| one.ip_block.is_none() && peer(cluster, policy, one, to));
-                peers(cluster, policy, rule.to.as_deref(), to)
-                    && ports(rule.ports.as_deref(), target, |name| {
-                        to.pod.filter(|_| as_pod).and_then(|pod| number(pod, name, target.protocol))
-                    })
-            })
+/// `None` if no NetworkPolicy isolates the pod.
+fn enters(cluster: &Cluster, from: Party<'_>, pod: &Pod, target: Target<'_>) -> Option<bool> {
+    let allows = |policy: &NetworkPolicy| {
+        policy.spec.iter().flat_map(|spec| spec.ingress.iter().flatten()).any(|rule| {
+            peers(cluster, policy, rule.from.as_deref(), from)
+                && ports(rule.ports.as_deref(), target, |name| number(pod, name, target.protocol))
         })
+    };
+    selecting(cluster, pod).filter(|policy| has_type(policy, "Ingress")).map(allows).max()
+}
+
+/// `None` if no NetworkPolicy isolates the pod.
+fn leaves(cluster: &Cluster, pod: &Pod, to: Party<'_>, target: Target<'_>) -> Option<bool> {
+    let allows = |policy: &NetworkPolicy| {
+        policy.spec.iter().flat_map(|spec| spec.egress.iter().flatten()).any(|rule| {
+            let list = rule.to.as_deref().unwrap_or_default();
+            // A named port has a number only if the peer matches as a pod, not as an address.
+            let as_pod =
+                list.is_empty() || list.iter().any(|one| one.ip_block.is_none() && peer(cluster, policy, one, to));
+            peers(cluster, policy, rule.to.as_deref(), to)
+                && ports(rule.ports.as_deref(), target, |name| {
+                    to.pod.filter(|_| as_pod).and_then(|pod| number(pod, name, target.protocol))
+                })
+        })
+    };
+    selecting(cluster, pod).filter(|policy| has_type(policy, "Egress")).map(allows).max()
 }
 
 fn selecting<'a>(cluster: &'a Cluster, pod: &'a Pod) -> impl Iterator<Item = &'a NetworkPolicy> {
@@ -98,18 +153,24 @@ fn peers(cluster: &Cluster, policy: &NetworkPolicy, list: Option<&[NetworkPolicy
 
 fn peer(cluster: &Cluster, policy: &NetworkPolicy, peer: &NetworkPolicyPeer, party: Party<'_>) -> bool {
     if let Some(block) = &peer.ip_block {
-        let holds = |text: &str| text.parse::<IpNet>().is_ok_and(|net| net.contains(&party.address));
-        return holds(&block.cidr) && !block.except.iter().flatten().any(|text| holds(text));
+        return holds(&block.cidr, party.address)
+            && !block.except.iter().flatten().any(|text| holds(text, party.address));
     }
     let Some(pod) = party.pod else { return false };
     let namespace = match &peer.namespace_selector {
         None => policy.metadata.namespace == pod.metadata.namespace,
-        Some(selector) => {
-            let own = cluster.namespaces.iter().find(|one| one.metadata.name == pod.metadata.namespace);
-            own.is_some_and(|own| selects(selector, own.metadata.labels.as_ref()))
-        }
+        Some(selector) => selects_namespace(cluster, selector, pod),
     };
     namespace && peer.pod_selector.as_ref().is_none_or(|selector| selects(selector, pod.metadata.labels.as_ref()))
+}
+
+fn holds(cidr: &str, address: IpAddr) -> bool {
+    cidr.parse::<IpNet>().is_ok_and(|net| net.contains(&address))
+}
+
+fn selects_namespace(cluster: &Cluster, selector: &LabelSelector, pod: &Pod) -> bool {
+    let own = cluster.namespaces.iter().find(|one| one.metadata.name == pod.metadata.namespace);
+    own.is_some_and(|own| selects(selector, own.metadata.labels.as_ref()))
 }
 
 fn ports(list: Option<&[NetworkPolicyPort]>, target: Target<'_>, number: impl Fn(&str) -> Option<i32>) -> bool {

@@ -1,6 +1,6 @@
 //! The network stream between servers and nodes (ADR 314): its protocol, and the node's side.
 //!
-//! A server reduces each Service, EndpointSlice, Node, Namespace, Pod and NetworkPolicy to an entry
+//! A server reduces each Service, EndpointSlice, Node, Namespace, Pod and policy to an entry
 //! with the fields that the network depends on ([`Streamed`]). A node's [`Client`] keeps a
 //! [`Replica`] of the entries that concern it. The node's loops read the replica as watch events of
 //! the usual types, and mark the revisions that they have written to the kernel. The client

@@ -18,7 +18,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::{Resource, ResourceExt as _};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
-use skep_netmodel::{HAS_POLICIES, ObjectName, WEIGHTS};
+use skep_netmodel::{ClusterNetworkPolicy, HAS_POLICIES, ObjectName, WEIGHTS};
 
 use crate::entry::{Key, hash};
 use crate::v1::{self, Entry, Kind};
@@ -330,6 +330,18 @@ impl Streamed for NetworkPolicy {
 
     fn from_value(value: &[u8], _: &str) -> Option<Self> {
         Some(Self { spec: Some(serde_json::from_slice(value).ok()?), ..Self::default() })
+    }
+}
+
+impl Streamed for ClusterNetworkPolicy {
+    const STREAM_KIND: Kind = Kind::ClusterPolicy;
+
+    fn value(&self) -> Option<Bytes> {
+        serde_json::to_vec(&self.spec).ok().map(Bytes::from)
+    }
+
+    fn from_value(value: &[u8], _: &str) -> Option<Self> {
+        Some(Self { spec: serde_json::from_slice(value).ok()?, ..Self::default() })
     }
 }
 

@@ -10,6 +10,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::runtime::watcher::Event;
 use prost::Message as _;
 use skep_informer::Events;
+use skep_netmodel::ClusterNetworkPolicy;
 
 use crate::object::Streamed;
 use crate::replica::{Batch, Replica};
@@ -29,6 +30,8 @@ pub enum Item {
     Pod(Event<Arc<Pod>>),
     /// An event of a NetworkPolicy.
     Policy(Event<Arc<NetworkPolicy>>),
+    /// An event of a ClusterNetworkPolicy.
+    ClusterPolicy(Event<Arc<ClusterNetworkPolicy>>),
     /// The events so far are a consistent state.
     End(Mark),
 }
@@ -143,6 +146,7 @@ fn item(kind: i32, event: Event<Entry>, node: &str) -> Option<Item> {
         Kind::Slice => decode(event, node).map(Item::Slice),
         Kind::Pod => decode(event, node).map(Item::Pod),
         Kind::Policy => decode(event, node).map(Item::Policy),
+        Kind::ClusterPolicy => decode(event, node).map(Item::ClusterPolicy),
     }
 }
 

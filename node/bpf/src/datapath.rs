@@ -62,6 +62,8 @@ pub(crate) struct State {
     pub(crate) links: Vec<LinkSpec>,
     /// `EP_*` flags by address. Endpoints may get them before they exist.
     pub(crate) enforced: HashMap<IpAddr, u32>,
+    /// Whether the last write of policy is known to have been completed.
+    pub(crate) is_policy_settled: bool,
     /// The prefixes of the last [`Datapath::sync_remotes`].
     remotes: Option<Vec<RemoteSpec>>,
     /// Backends that were removed since the last call of [`Datapath::take_removed_backends`].
@@ -436,6 +438,7 @@ impl State {
             config,
             links,
             enforced,
+            is_policy_settled: false,
             remotes,
             removed_backends,
             udp_changed,

@@ -2,9 +2,10 @@
 
 use aya::Pod;
 use skep_abi::{
-    AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, Backend, CONFIG, CONNECTIONS, CT, CT_CACHE, CT_SHARE, EGRESS, ENDPOINTS,
-    FRAGMENTS, FragmentKey, FragmentPorts, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MaglevRow, MapSpec,
-    NAMES, NAT, NODE_ADDRS, POD_NETNS, POLICY, POLICY_STATE, ROUTE_MTU, SOURCES, SVC, TURNS, UDP_ORIGIN,
+    AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, Backend, CONFIG, CONNECTIONS, CT, CT_CACHE, CT_SHARE, DOMAINS, EGRESS,
+    ENDPOINTS, FRAGMENTS, FragmentKey, FragmentPorts, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MaglevRow,
+    MapSpec, NAMES, NAT, NODE_ADDRS, POD_NETNS, POLICY, POLICY_STATE, POLICY_VERSION, RESOLVED, ROUTE_MTU, SOURCES,
+    SVC, TURNS, UDP_ORIGIN,
 };
 use skep_tables::{MapEntry, Show};
 
@@ -42,6 +43,9 @@ impl Inspector {
             IDENTITIES => list(spec, &maps.identities)?,
             BLOCKS => list(spec, &maps.blocks)?,
             POLICY => list(spec, &maps.policy)?,
+            POLICY_VERSION => list(spec, &maps.policy_version)?,
+            DOMAINS => list(spec, &maps.domains)?,
+            RESOLVED => list(spec, &maps.resolved)?,
             POLICY_STATE => list(spec, &maps.policy_state)?,
             CT => list(spec, &maps.ct)?,
             CT_SHARE => {

@@ -9,8 +9,8 @@ use std::path::Path;
 use std::{fs, io};
 
 use skep_abi::{
-    ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CONNECTIONS, CT, CT_CACHE, CT_SHARE, EGRESS, FIGURES, FRAGMENTS, LOGS,
-    MAPS, METRICS, MapKind, MapSpec, NAMES, NAT, POLICY_HITS, POLICY_STATE, SOCK_ORIGIN, UDP_ORIGIN,
+    ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CONNECTIONS, CT, CT_CACHE, CT_SHARE, DOMAINS, EGRESS, FIGURES, FRAGMENTS,
+    LOGS, MAPS, METRICS, MapKind, MapSpec, NAMES, NAT, POLICY_HITS, POLICY_STATE, RESOLVED, SOCK_ORIGIN, UDP_ORIGIN,
 };
 
 use crate::error::Context as _;
@@ -19,9 +19,11 @@ use crate::pin::{Pins, difference, is_fixed};
 use crate::{Error, sys};
 
 /// Maps that are kept, and the consequence if one cannot be.
-const KEPT: [(MapSpec, &str); 17] = [
+const KEPT: [(MapSpec, &str); 19] = [
     (NAMES, "services and pods get new ids"),
     (POLICY_STATE, "open connections are evaluated again at the next change of policy"),
+    (DOMAINS, "answers briefly allow no address"),
+    (RESOLVED, "pods must resolve the domain names of their policies again"),
     (NAT, "external connections break"),
     (CT, "replies on open connections of policy-enforced pods may be dropped"),
     (CT_CACHE, "recent connections of policy-enforced pods may break"),

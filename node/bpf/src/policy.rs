@@ -1,15 +1,21 @@
 //! Writes and reads the policy tables.
 
+mod transaction;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use skep_abi::{EP_EGRESS, EP_INGRESS, Endpoint, Ip, NAME_POLICY, Name, NameKey, PolicyEpoch};
+use skep_abi::{
+    ACTION_DENY, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCK_OF_NAMESPACES, Be16, BlockKey, BlockPrefix, EP_EGRESS,
+    EP_INGRESS, Endpoint, Ip, NAME_POLICY, Name, NameKey, PEER_ANY_POD, PEER_ANYONE, POLICY_BITS, POLICY_EGRESS,
+    POLICY_INGRESS, PolicyEpoch, PolicyKey, PolicyPrefix, PolicyRow, PolicyRule,
+};
 use skep_netmodel::{PolicyDelta, PolicyState, ServiceSpec};
 use skep_tables::{
     Difference, FlowEntry, IdentityEntry, PolicyDump, PolicyEntry, PolicyPlan, decode_flow, decode_identities,
-    decode_policy, fits, verify_node_addresses, verify_policy, verify_services,
+    decode_policy, fits, rule_text, verify_node_addresses, verify_policy, verify_services,
 };
 
 use crate::datapath::State;
@@ -63,10 +69,14 @@ impl Inspector {
     /// # Errors
     /// The map cannot be read.
     pub fn policy_ids(&self) -> Result<Vec<(u32, String)>, Error> {
-        Ok(self.names(NAME_POLICY)?.into_iter().collect())
+        let names = self.names(NAME_POLICY)?;
+        // `RESOLVED` outlives the patterns, whose ids must not come to mean something else.
+        let used = self.maps.resolved.dump()?.into_iter().flat_map(|(_, value)| value.patterns).max();
+        let retired = used.filter(|id| *id != 0 && !names.contains_key(id)).map(|id| (id, String::new()));
+        Ok(names.into_iter().chain(retired).collect())
     }
 
-    /// Rows of allowed traffic.
+    /// The rules in the rows of `POLICY`.
     ///
     /// # Errors
     /// A map cannot be read.
@@ -125,15 +135,68 @@ impl Inspector {
         Ok(verify_node_addresses(addresses, &self.node_addresses()?))
     }
 
+    /// The rule of a ClusterNetworkPolicy that denies a connection at its destination
+    /// (`is_ingress`) or at its source, as [`rule_text`] writes it. `proto` is an IANA number.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn denying_rule(
+        &self,
+        from: IpAddr,
+        to: SocketAddr,
+        proto: u8,
+        is_ingress: bool,
+    ) -> Result<Option<String>, Error> {
+        let direction = if is_ingress { POLICY_INGRESS } else { POLICY_EGRESS };
+        let rows = self.matching_rows(from, to, proto, direction)?.into_iter().map(|(_, row)| row);
+        let rule = rows.fold(PolicyRow::default(), PolicyRow::merge).decider();
+        (rule.action() == ACTION_DENY).then(|| self.rule_text(rule, direction)).transpose()
+    }
+
+    pub(crate) fn rule_text(&self, rule: PolicyRule, direction: u8) -> Result<String, Error> {
+        let name = self.maps.names.get(&NameKey { kind: NAME_POLICY, id: rule.policy })?.unwrap_or_default();
+        Ok(rule_text(rule, name.as_str(), direction))
+    }
+
+    /// The rows that match a connection, as [`skep_logic::allows`] looks them up.
+    pub(crate) fn matching_rows(
+        &self,
+        from: IpAddr,
+        to: SocketAddr,
+        proto: u8,
+        direction: u8,
+    ) -> Result<Vec<(PolicyPrefix, PolicyRow)>, Error> {
+        let (maps, version, port) = (&self.maps, self.maps.version()?, Be16::new(to.port()));
+        let [own, addr] = if direction == POLICY_INGRESS { [to.ip(), from] } else { [from, to.ip()] }.map(Ip::from);
+        let subject = maps.identities.get_at(&own, version)?.identity;
+        let block = |owner| {
+            maps.blocks.get_at(&BlockPrefix { bits: BLOCK_BITS_OWNER + 128, key: BlockKey { owner, addr } }, version)
+        };
+        let peer = maps.identities.get_at(&addr, version)?;
+        let mut peers = BTreeSet::from([PEER_ANYONE, peer.namespace, peer.identity, block(BLOCK_OF_NAMESPACES)?]);
+        peers.extend((peer.identity != 0).then_some(PEER_ANY_POD));
+        if direction == POLICY_EGRESS {
+            peers.insert(block(BLOCK_OF_CLUSTER)?);
+            peers.extend(self.resolved_by(own, addr)?.into_iter().flat_map(|value| value.patterns_at(now_s())));
+        }
+        let mut rows = Vec::new();
+        for peer in peers {
+            let key = PolicyPrefix { bits: POLICY_BITS, key: PolicyKey { subject, peer, direction, proto, port } };
+            rows.extend(maps.policy.get(&key)?.map(|row| (key, row.at(version))));
+        }
+        Ok(rows)
+    }
+
     fn policy_dump(&self) -> Result<PolicyDump, Error> {
-        let maps = &self.maps;
-        let peers = maps.identities.dump()?.into_iter();
+        let (maps, version) = (&self.maps, self.maps.version()?);
+        let peers = maps.identities.dump_at(version)?;
         let endpoints = maps.endpoints.dump()?.into_iter();
         Ok(PolicyDump {
             names: self.names(NAME_POLICY)?.into_iter().collect::<BTreeMap<_, _>>(),
-            rows: maps.policy.dump()?.into_iter().collect(),
+            rows: maps.policy.dump_at(version)?.collect(),
             peers: peers.map(|(address, peer)| (address, (peer.identity, peer.namespace))).collect(),
-            blocks: maps.blocks.dump()?.into_iter().collect(),
+            domains: maps.domains.dump()?.into_iter().map(|(name, id)| (name.as_str().to_owned(), id)).collect(),
+            blocks: maps.blocks.dump_at(version)?.collect(),
             endpoints: endpoints
                 .map(|(address, endpoint)| (IpAddr::from(address), endpoint.flags & ENFORCED))
                 .collect(),
@@ -152,40 +215,37 @@ impl Inspector {
     }
 }
 
-/// Writes the fields of a plan in their order. The generation comes last, so that flows are
-/// evaluated again by the new tables.
+/// Applies a plan. Around the commit, endpoints are enforced in the directions of both states. The
+/// generation follows the commit, so that flows are evaluated again by the new tables.
 fn write(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<(), Error> {
     let key = |id| NameKey { kind: NAME_POLICY, id };
     let names: Vec<_> = plan.names.iter().map(|(id, name)| (key(*id), Name::new(name))).collect();
     maps.names.put_all(&names)?;
-    maps.policy.put_all(&plan.rows)?;
-    maps.blocks.put_all(&plan.blocks)?;
-    maps.identities.put_all(&plan.peers)?;
-    for address in &plan.removed_peers {
-        maps.identities.delete(address)?;
+    maps.domains.put_all(&plan.domains.iter().map(|(pattern, id)| (Name::new(pattern), *id)).collect::<Vec<_>>())?;
+    // An earlier daemon, or a write that failed, may also have ended before the generation.
+    let is_unsettled = !std::mem::take(&mut state.is_policy_settled);
+    if is_unsettled {
+        maps.roll_back()?;
     }
-    for &(address, flags) in &plan.endpoints {
-        state.enforced.insert(address, flags);
-        let slot = Ip::from(address);
-        if let Some(held) = maps.endpoints.get(&slot)? {
-            let flags = flags | held.flags & !ENFORCED;
-            maps.endpoints.put(&slot, &Endpoint { flags, ..held })?;
-        }
+    set_flags(maps, plan, !0)?;
+    if plan.versioned_changes() > 0 {
+        maps.commit(plan)?;
     }
+    set_flags(maps, plan, !ENFORCED)?;
+    state.enforced.extend(plan.endpoints.iter().copied());
     for address in &plan.removed_endpoints {
         state.enforced.remove(address);
     }
-    for block in &plan.removed_blocks {
-        maps.blocks.delete(block)?;
-    }
-    for row in &plan.removed_rows {
-        maps.policy.delete(row)?;
-    }
-    if plan.changes() > 0 {
+    if plan.changes() > 0 || is_unsettled {
         let held = maps.policy_state.get(&0)?.unwrap_or_default();
         // The seed never changes, because flow lookups depend on it.
         let seed = if held.seed == 0 { RandomState::new().hash_one(()) as u32 | 1 } else { held.seed };
         maps.policy_state.put(&0, &PolicyEpoch { generation: held.generation.wrapping_add(1), seed })?;
+    }
+    state.is_policy_settled = true;
+    maps.clean_up(plan)?;
+    for pattern in &plan.removed_domains {
+        maps.domains.delete(&Name::new(pattern))?;
     }
     for &id in &plan.removed_names {
         maps.names.delete(&key(id))?;
@@ -196,6 +256,17 @@ fn write(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<(), Error>
             if gone.contains(&rule.policy) {
                 maps.policy_hits.delete(&rule)?;
             }
+        }
+    }
+    Ok(())
+}
+
+/// Gives the plan's endpoints their flags, and of those that they have the ones in `kept`.
+fn set_flags(maps: &Maps, plan: &PolicyPlan, kept: u32) -> Result<(), Error> {
+    for &(address, flags) in &plan.endpoints {
+        let slot = Ip::from(address);
+        if let Some(held) = maps.endpoints.get(&slot)?.filter(|held| held.flags != flags | held.flags & kept) {
+            maps.endpoints.put(&slot, &Endpoint { flags: flags | held.flags & kept, ..held })?;
         }
     }
     Ok(())

@@ -11,8 +11,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use skep_abi::{
     AFFINITY, ANNOUNCED, Affinity, AffinityKey, BACKENDS, BLOCKS, CONFIG, CONFIG_DEBUG, CONFIG_FOLLOWED,
-    CONFIG_WATCHED, Counter, EGRESS, ENDPOINTS, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MapKind, MapSpec,
-    Metric, NAT, NODE_ADDRS, NatFlow, NatKey, POLICY, POLICY_STATE, ROUTE_MTU, SOURCES, SVC,
+    CONFIG_WATCHED, Counter, DOMAINS, EGRESS, ENDPOINTS, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MapKind,
+    MapSpec, Metric, NAT, NODE_ADDRS, NatFlow, NatKey, POLICY, POLICY_STATE, POLICY_VERSION, RESOLVED, ROUTE_MTU,
+    SOURCES, SVC,
 };
 
 use crate::error::Context as _;
@@ -24,8 +25,8 @@ use crate::{Error, Inspector, Sizes, sys};
 /// The tc programs. The kernel has no test run for socket programs.
 const PROGRAMS: [&str; 4] = ["pod_egress", "pod_ingress", "host_ingress", "host_egress"];
 
-/// Maps that programs only read.
-const READ: [MapSpec; 14] = [
+/// Maps that programs only read, apart from the time of use in `RESOLVED`.
+const READ: [MapSpec; 17] = [
     SVC,
     BACKENDS,
     MAGLEV,
@@ -39,7 +40,10 @@ const READ: [MapSpec; 14] = [
     IDENTITIES,
     BLOCKS,
     POLICY,
+    POLICY_VERSION,
     POLICY_STATE,
+    DOMAINS,
+    RESOLVED,
 ];
 
 static NUMBER: AtomicU32 = AtomicU32::new(0);

@@ -14,6 +14,7 @@
 //!   name has IPv4 addresses.
 //! * Each pod has its own sockets, so that it cannot starve other pods. The server cannot be
 //!   reached from outside the node.
+//! * An address that a policy allows by its name is in the kernel before a pod gets it.
 //! * A panic costs one query, or one change.
 //!
 //! Tasks: the server has one thread, with a task for each interface, each TCP connection, and each
@@ -29,6 +30,7 @@ mod link;
 mod links;
 mod message;
 mod outbox;
+mod policy;
 mod process;
 mod resolver;
 mod server;

@@ -130,7 +130,7 @@ async fn serve_udp(sockets: &Arc<Sockets>, client: &Arc<Client>, stop: &Cancella
                 Step::Ask(request) => {
                     let (sockets, client) = (Arc::clone(sockets), Arc::clone(client));
                     waiting.spawn(async move {
-                        if let Some(answer) = client.resolve(&request).await {
+                        if let Some(answer) = client.resolve(&request, from.ip()).await {
                             send(&sockets.udp, &answer, from).await;
                         }
                     });
@@ -192,7 +192,7 @@ async fn serve_connection(mut stream: Socket, client: &Client) -> io::Result<()>
         let question = tokio::time::timeout(IDLE_MAX, read).await??;
         let answer = match client.answer(&question, Transport::Tcp) {
             Step::Send(answer) => Some(answer),
-            Step::Ask(request) => client.resolve(&request).await,
+            Step::Ask(request) => client.resolve(&request, stream.connection().peer().ip()).await,
             Step::Nothing => None,
         };
         let Some(answer) = answer else { return Ok(()) };
@@ -243,12 +243,13 @@ impl Client {
         Step::Send(answer)
     }
 
-    async fn resolve(&self, request: &Request) -> Option<Vec<u8>> {
+    async fn resolve(&self, request: &Request, from: IpAddr) -> Option<Vec<u8>> {
         let reply = match self.waiting.try_acquire() {
             Ok(_permit) => self.resolver.resolve(&request.query, &self.search).await,
             // A failure would end musl's search, though the zone may have the name that it wants.
             Err(_) => self.resolver.answer(&request.query, &[]).unwrap_or_else(|| Reply::empty(ResponseCode::ServFail)),
         };
+        self.resolver.policy.iter().for_each(|policy| policy.record(from, &reply));
         encode(request, reply)
     }
 }
@@ -275,7 +276,10 @@ mod tests {
             let mut question = Message::query();
             question.add_query(Query::query(name.parse().unwrap(), RecordType::A));
             let Step::Ask(request) = client.answer(&question.to_vec().unwrap(), Transport::Udp) else { panic!() };
-            assert_eq!(Message::from_vec(&client.resolve(&request).await.unwrap()).unwrap().response_code, code);
+            assert_eq!(
+                Message::from_vec(&client.resolve(&request, [0; 4].into()).await.unwrap()).unwrap().response_code,
+                code
+            );
         }
     }
 

@@ -1,7 +1,7 @@
 //! The DNS wire format (RFC 1035, EDNS: RFC 6891).
 
 use hickory_proto::op::{Edns, Header, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
-use hickory_proto::rr::{DNSClass, Record, RecordType};
+use hickory_proto::rr::{DNSClass, Name, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable as _, BinDecoder, BinEncodable as _, BinEncoder};
 
 /// The largest answer over UDP. It fits into a packet on any path (RFC 9715).
@@ -41,6 +41,8 @@ pub(crate) struct Reply {
     pub(crate) authorities: Vec<Record>,
     /// Addresses of names in `answers`.
     pub(crate) additionals: Vec<Record>,
+    /// The name that upstream servers were asked for, after the search list and the zone's aliases.
+    pub(crate) forwarded: Option<Name>,
 }
 
 impl Reply {

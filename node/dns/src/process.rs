@@ -38,6 +38,8 @@ pub struct Options {
     pub stubs: Vec<Stub>,
     /// The directory for the saved zone, and for the socket at which the next server takes over.
     pub dir: PathBuf,
+    /// The pins of the node's maps, for policies with domain names.
+    pub pin_dir: Option<PathBuf>,
 }
 
 /// The first line of the server's input.

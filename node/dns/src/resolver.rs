@@ -11,6 +11,7 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 
 use crate::answer_cache::AnswerCache;
 use crate::message::Reply;
+use crate::policy::Policy;
 use crate::upstream::{Stub, Upstreams};
 use crate::zone::{Answer, Found, Zone};
 
@@ -31,6 +32,7 @@ pub(crate) struct Resolver {
     /// Counts answers with several records, to rotate them round-robin.
     turn: AtomicUsize,
     known: Mutex<AnswerCache>,
+    pub(crate) policy: Option<Policy>,
 }
 
 impl Resolver {
@@ -39,7 +41,7 @@ impl Resolver {
     pub(crate) fn new(zone: Arc<RwLock<Zone>>, stubs: Vec<Stub>) -> Self {
         let upstreams = RwLock::new(Arc::new(Upstreams::new(&[], &stubs)));
         let domain = zone.read().unwrap_or_else(PoisonError::into_inner).domain().clone();
-        Self { zone, domain, upstreams, stubs, turn: AtomicUsize::new(0), known: Mutex::default() }
+        Self { zone, domain, upstreams, stubs, turn: AtomicUsize::new(0), known: Mutex::default(), policy: None }
     }
 
     /// Sets the servers for all names outside the zone. This empties the cache.

@@ -14,6 +14,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::links::Links;
+use crate::policy::Policy;
 use crate::process::{Input, NAME, Start};
 use crate::resolver::Resolver;
 use crate::zone::Zone;
@@ -70,7 +71,9 @@ async fn run() -> io::Result<()> {
     let listener = UnixListener::from_std(listener)?;
     let file = ZoneFile::new(&options.dir);
     let zone = Arc::new(RwLock::new(Zone::new(options.domain.clone(), options.addresses.clone())));
-    let resolver = Arc::new(Resolver::new(Arc::clone(&zone), options.stubs.clone()));
+    let mut resolver = Resolver::new(Arc::clone(&zone), options.stubs.clone());
+    resolver.policy = options.pin_dir.as_deref().and_then(Policy::open);
+    let resolver = Arc::new(resolver);
     let links = Links::new(options.addresses.clone(), Arc::clone(&resolver), inheritance.sockets);
     let mut server = Server { options, zone: Arc::clone(&zone), resolver, wanted, links, upstreams: Vec::new() };
     let snapshot: Vec<Change> = serde_json::from_slice(&{ inheritance.zone }).unwrap_or_else(|_| file.load());
@@ -139,6 +142,7 @@ impl Server {
 
     fn check(&mut self) {
         self.read_upstreams();
+        self.resolver.policy.iter().for_each(Policy::sweep);
         self.links.sync(&self.wanted);
     }
 

@@ -71,7 +71,7 @@ impl Upstreams {
         {
             return Reply::default();
         }
-        reply
+        Reply { forwarded: Some(name.clone()), ..reply }
     }
 }
 

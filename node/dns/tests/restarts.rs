@@ -133,6 +133,7 @@ impl Node {
             resolv_conf: "/dev/null".into(),
             stubs: vec![Stub { domain: SILENT.parse().unwrap(), servers: vec![self.silent.local_addr().unwrap()] }],
             dir: self.dir.path().to_owned(),
+            pin_dir: None,
         };
         let links = vec![PodLink { name: "pod".to_owned(), search: Vec::new() }];
         self.runtime.block_on(Process::start(options, links)).unwrap()

@@ -72,6 +72,7 @@ pub(crate) fn start(
         resolv_conf: options.resolv_conf.clone(),
         stubs: options.stub_domains.iter().map(|stub| stub.0.clone()).collect(),
         dir: dns_dir(&options.state_dir),
+        pin_dir: Some(options.pin_dir()),
     };
     tasks.spawn("dns", move |stop| {
         let links = WatchStream::new(network.subscribe());

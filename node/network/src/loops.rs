@@ -134,7 +134,7 @@ impl Loops<'_> {
         let (swept, timing, quarantine) =
             (Arc::clone(&tables), Arc::clone(&node.policy_timing), Quarantine::new(reporter));
         tables.set_directory(PodDirectory::new(watches.stream.clone()));
-        let policies = watches.replica.reader(&[Kind::Namespace, Kind::Pod, Kind::Policy]);
+        let policies = watches.replica.reader(&[Kind::Namespace, Kind::Pod, Kind::Policy, Kind::ClusterPolicy]);
         tasks.spawn("network-policy", move |stop| {
             let inputs = policy::follow(&quarantine, policies.items());
             policy::run(inputs, Arc::clone(&tables), Arc::clone(&timing), quarantine.clone(), stop)

@@ -1,4 +1,4 @@
-//! Writes network policy to the kernel's tables, from Pods, Namespaces and NetworkPolicies.
+//! Writes network policy to the kernel's tables, from Pods, Namespaces and policies.
 
 mod tables;
 
@@ -45,6 +45,7 @@ pub(crate) fn follow(quarantine: &Quarantine, items: BoxStream<'static, Item>) -
             Item::Pod(event) => quarantine.pass(event, |_| None).map(Item::Pod),
             Item::Namespace(event) => quarantine.pass(event, |_| None).map(Item::Namespace),
             Item::Policy(event) => quarantine.pass(event, without_rules).map(Item::Policy),
+            Item::ClusterPolicy(event) => quarantine.pass(event, |it| Some(it.closed())).map(Item::ClusterPolicy),
             _ => None,
         });
         ready(None)

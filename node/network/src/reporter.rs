@@ -14,7 +14,7 @@ use kube::ResourceExt as _;
 use kube::api::{Api, ApiResource, DynamicObject, ListParams};
 use kube::runtime::watcher::Event;
 use skep_informer::{EventType, Events, Recorder};
-use skep_netmodel::{Cause, ObjectName, Problem};
+use skep_netmodel::{Cause, ClusterNetworkPolicy, ObjectName, Problem};
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -65,9 +65,13 @@ impl Reporter {
         let Problem { kind, object, field, cause } = problem;
         if !matches!(cause, Cause::Invalid(_) | Cause::Unsupported(..)) {
             // A node has only the policies that select its pods.
-            let is_local = matches!(cause, Cause::LocalLimit(_)) || kind == "NetworkPolicy";
+            let is_local = matches!(cause, Cause::LocalLimit(_)) || kind.ends_with("NetworkPolicy");
             let message = format!("{field}: {cause}");
-            let reason = if matches!(cause, Cause::Taken(_)) { "AddressInUse" } else { "LimitExceeded" };
+            let reason = match cause {
+                Cause::Taken(_) => "AddressInUse",
+                Cause::FailsClosed(_) => "FailedClosed",
+                _ => "LimitExceeded",
+            };
             self.send(Notice { kind: kind.to_owned(), object, reason, message, is_local });
         }
     }
@@ -141,6 +145,7 @@ async fn reference(client: &kube::Client, notice: &Notice) -> Option<ObjectRefer
         ApiResource::erase::<Service>(&()),
         ApiResource::erase::<EndpointSlice>(&()),
         ApiResource::erase::<NetworkPolicy>(&()),
+        ApiResource::erase::<ClusterNetworkPolicy>(&()),
         ApiResource::erase::<Pod>(&()),
         ApiResource::erase::<Namespace>(&()),
     ];

@@ -322,6 +322,10 @@ impl Reader {
         let ingress = reason_name(event.reason) == "ingress_policy";
         let enforced = if ingress { Some(destination) } else { source };
         let policy = enforced.filter(|_| ingress || reason_name(event.reason) == "egress_policy").and_then(|address| {
+            let to = (destination, event.dst_port.get()).into();
+            if let Ok(Some(rule)) = kernel.denying_rule(source?, to, event.proto, ingress) {
+                return Some(rule);
+            }
             let policies = self.sources.known().find_map(|one| one.policies_of(address, ingress))?;
             (!policies.is_empty()).then(|| policies.join(","))
         });
@@ -329,7 +333,9 @@ impl Reader {
             ip: address.map(|address| address.to_string()),
             port: (port != 0).then_some(port.into()),
             pod: address.and_then(|address| names.pod(kernel, &self.sources, address)),
+            domain: None,
         };
+        let domain = source.and_then(|source| kernel.resolved_name(source, destination).ok()?);
         let time = jiff::Timestamp::try_from(event_time(event.time_ns)).ok();
         v1::FlowEvent {
             // Fixed width, so that timestamps sort as text.
@@ -337,7 +343,7 @@ impl Reader {
             node: Some(self.sources.node.clone()),
             protocol: Some(protocol(event.proto)),
             source: Some(end(&mut self.names, source, event.src_port.get())),
-            destination: Some(end(&mut self.names, Some(destination), event.dst_port.get())),
+            destination: Some(v1::FlowEnd { domain, ..end(&mut self.names, Some(destination), event.dst_port.get()) }),
             service: match event.reason {
                 skep_abi::REASON_UNKNOWN_PORT => self.names.service_at(kernel, destination),
                 _ => self.names.service(kernel, event.service),

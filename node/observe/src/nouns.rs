@@ -38,6 +38,7 @@ pub fn get(kernel: &Inspector, noun: &str, query: &Query, links: bool) -> Result
         "prog" => json(&read::programs(kernel, links)?),
         "policy" => json(&read::policy(kernel)?),
         "identity" => json(&read::identities(kernel)?),
+        "fqdn" => json(&kernel.resolved()?.into_iter().map(resolved).collect::<Vec<_>>()),
         "ct" => json(&read::flows(kernel)?),
         "drops" => json(&read::drops(read::status(kernel)?)),
         "service-stats" => json(&read::service_stats(kernel, None)?),
@@ -71,6 +72,11 @@ pub(crate) fn entry(one: MapEntry) -> v1::Entry {
 
 fn parts(end: SocketAddr) -> (String, u32) {
     (end.ip().to_string(), u32::from(end.port()))
+}
+
+fn resolved(row: skep_bpf::ResolvedRow) -> v1::Resolved {
+    let skep_bpf::ResolvedRow { pod, name, address, patterns, ttl_s } = row;
+    v1::Resolved { pod, name, address: address.to_string(), patterns, ttl_s }
 }
 
 fn affinity(row: AffinityRow) -> v1::Affinity {

@@ -50,7 +50,7 @@ pub fn endpoints(kernel: &Inspector, links: bool) -> Result<Vec<v1::Endpoint>, E
     Ok(kernel.endpoints()?.into_iter().map(|row| endpoint(row, links)).collect())
 }
 
-/// Rows of allowed traffic.
+/// The rules of policies, for each subject, peer and block of ports.
 ///
 /// # Errors
 /// A map cannot be read.

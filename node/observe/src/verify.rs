@@ -35,7 +35,7 @@ pub trait Verify: Send + Sync {
         Vec::new()
     }
 
-    /// Names of the policies that select a local pod, for ingress or egress. `None` if this
+    /// Names of the NetworkPolicies that isolate a local pod, for ingress or egress. `None` if this
     /// component knows no policies.
     fn policies_of(&self, _pod: IpAddr, _ingress: bool) -> Option<Vec<String>> {
         None

@@ -1,14 +1,17 @@
-//! Ordered changes of the policy tables.
+//! Changes of the policy tables.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use ipnet::IpNet;
 use skep_abi::{
-    BLOCKS, Be16, BlockPrefix, EP_EGRESS, EP_INGRESS, IDENTITIES, Ip, POLICY, POLICY_ALLOW, POLICY_BITS_PEER,
-    POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyKey, PolicyPrefix, PolicyRow,
+    ACTION_ACCEPT, ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCK_OF_NAMESPACES, BLOCKS, Be16,
+    BlockKey, BlockPrefix, EP_EGRESS, EP_INGRESS, IDENTITIES, Ip, POLICY, POLICY_BITS_PEER, POLICY_BITS_PROTO,
+    POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyKey, PolicyPrefix, PolicyRow, PolicyRule, TIER_ADMIN, TIER_BASELINE,
+    TIER_DEFAULT, TIER_NETWORK_POLICY,
 };
-use skep_netmodel::{Direction, Enforcement, PeerIds, PolicyDelta, PolicyState, RowKey, Rule};
+use skep_netmodel::{
+    Action, Block, Direction, Enforcement, PeerIds, PolicyDelta, PolicyState, Row, RowKey, Rule, Tier,
+};
 
 use crate::Full;
 
@@ -23,12 +26,13 @@ pub struct PolicyDump {
     pub peers: BTreeMap<Ip, (u32, u32)>,
     /// `BLOCKS`.
     pub blocks: BTreeMap<BlockPrefix, u32>,
+    /// `DOMAINS`.
+    pub domains: BTreeMap<String, u32>,
     /// `EP_*` flags of `ENDPOINTS`.
     pub endpoints: BTreeMap<IpAddr, u32>,
 }
 
-/// Changes of the policy tables. Apply the fields in their order: then no lookup fails because an
-/// entry comes late, and traffic that stays allowed is not denied meanwhile.
+/// Changes of the policy tables, which are applied as one transaction (ADR 320).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicyPlan {
     /// Names of new ids.
@@ -37,6 +41,10 @@ pub struct PolicyPlan {
     pub rows: Vec<(PolicyPrefix, PolicyRow)>,
     /// Address blocks to write.
     pub blocks: Vec<(BlockPrefix, u32)>,
+    /// Domain names to write.
+    pub domains: Vec<(String, u32)>,
+    /// Domain names to delete.
+    pub removed_domains: Vec<String>,
     /// Pods to write.
     pub peers: Vec<(Ip, Peer)>,
     /// Pods to delete.
@@ -63,16 +71,22 @@ impl PolicyPlan {
                 None => plan.removed_names.push(id),
             }
         }
-        for (key, rule) in &delta.rows {
-            match rule {
-                Some(rule) => plan.rows.push((encode_key(key), encode_rule(rule))),
+        for (key, row) in &delta.rows {
+            match row {
+                Some(row) => plan.rows.push((encode_key(key), encode_row(row))),
                 None => plan.removed_rows.push(encode_key(key)),
             }
         }
-        for (net, id) in &delta.blocks {
+        for (block, id) in &delta.blocks {
             match id {
-                Some(id) => plan.blocks.push((encode_block(net), *id)),
-                None => plan.removed_blocks.push(encode_block(net)),
+                Some(id) => plan.blocks.push((encode_block(block), *id)),
+                None => plan.removed_blocks.push(encode_block(block)),
+            }
+        }
+        for (pattern, id) in &delta.domains {
+            match id {
+                Some(id) => plan.domains.push((pattern.clone(), *id)),
+                None => plan.removed_domains.push(pattern.clone()),
             }
         }
         for (&address, ids) in &delta.peers {
@@ -97,6 +111,7 @@ impl PolicyPlan {
         (plan.names, plan.removed_names) = diff(&wanted.names, &held.names);
         (plan.rows, plan.removed_rows) = diff(&wanted.rows, &held.rows);
         (plan.blocks, plan.removed_blocks) = diff(&wanted.blocks, &held.blocks);
+        (plan.domains, plan.removed_domains) = diff(&wanted.domains, &held.domains);
         let (peers, removed) = diff(&wanted.peers, &held.peers);
         let peer = |(address, (identity, namespace))| (address, Peer { identity, namespace });
         (plan.peers, plan.removed_peers) = (peers.into_iter().map(peer).collect(), removed);
@@ -108,14 +123,18 @@ impl PolicyPlan {
 
     /// Number of entries to write or delete.
     pub fn ops(&self) -> usize {
-        self.changes() + self.names.len() + self.removed_names.len()
+        self.changes() + self.names.len() + self.removed_names.len() + self.domains.len() + self.removed_domains.len()
     }
 
     /// Number of entries whose change may change a verdict.
     pub fn changes(&self) -> usize {
-        let written = self.rows.len() + self.blocks.len() + self.peers.len() + self.endpoints.len();
-        let removed = self.removed_rows.len() + self.removed_blocks.len() + self.removed_peers.len();
-        written + removed + self.removed_endpoints.len()
+        self.versioned_changes() + self.endpoints.len() + self.removed_endpoints.len()
+    }
+
+    /// Number of entries of `POLICY`, `BLOCKS` and `IDENTITIES` to write or delete.
+    pub fn versioned_changes(&self) -> usize {
+        let written = self.rows.len() + self.blocks.len() + self.peers.len();
+        written + self.removed_rows.len() + self.removed_blocks.len() + self.removed_peers.len()
     }
 }
 
@@ -139,9 +158,10 @@ pub fn fits(state: &PolicyState, capacity: impl Fn(&'static str) -> u32) -> Resu
 pub fn encode(state: &PolicyState) -> PolicyDump {
     PolicyDump {
         names: state.names.clone(),
-        rows: state.rows.iter().map(|(key, rule)| (encode_key(key), encode_rule(rule))).collect(),
+        domains: state.domains.clone(),
+        rows: state.rows.iter().map(|(key, row)| (encode_key(key), encode_row(row))).collect(),
         peers: state.peers.iter().map(|(&address, ids)| (address.into(), (ids.identity, ids.namespace))).collect(),
-        blocks: state.blocks.iter().map(|(net, &id)| (encode_block(net), id)).collect(),
+        blocks: state.blocks.iter().map(|(block, &id)| (encode_block(block), id)).collect(),
         endpoints: state
             .endpoints
             .iter()
@@ -174,17 +194,37 @@ fn encode_key(key: &RowKey) -> PolicyPrefix {
     PolicyPrefix { bits, key }
 }
 
-fn encode_rule(rule: &Rule) -> PolicyRow {
-    PolicyRow { policy: rule.policy, index: rule.index, verdict: POLICY_ALLOW, pad: 0 }
+fn encode_row(row: &Row) -> PolicyRow {
+    PolicyRow {
+        admin: row.admin.map(encode_rule).unwrap_or_default(),
+        other: row.other.map(encode_rule).unwrap_or_default(),
+    }
+}
+
+fn encode_rule(rule: Rule) -> PolicyRule {
+    let tier = match rule.tier {
+        Tier::Default => TIER_DEFAULT,
+        Tier::Baseline => TIER_BASELINE,
+        Tier::NetworkPolicy => TIER_NETWORK_POLICY,
+        Tier::Admin => TIER_ADMIN,
+    };
+    let action = match rule.action {
+        Action::Accept => ACTION_ACCEPT,
+        Action::Pass => ACTION_PASS,
+        Action::Deny => ACTION_DENY,
+    };
+    PolicyRule::new(rule.policy, tier, rule.priority, rule.index, action)
 }
 
 fn encode_peer(ids: PeerIds) -> Peer {
     Peer { identity: ids.identity, namespace: ids.namespace }
 }
 
-fn encode_block(net: &IpNet) -> BlockPrefix {
-    let family_bits = if net.network().is_ipv4() { 96 } else { 0 };
-    BlockPrefix { bits: family_bits + u32::from(net.prefix_len()), addr: Ip::from(net.network()).0 }
+fn encode_block(&Block { is_cluster, net }: &Block) -> BlockPrefix {
+    let family_bits = if net.network().is_ipv4() { Ip::MAPPED_BITS } else { 0 };
+    let owner = if is_cluster { BLOCK_OF_CLUSTER } else { BLOCK_OF_NAMESPACES };
+    let bits = BLOCK_BITS_OWNER + family_bits + u32::from(net.prefix_len());
+    BlockPrefix { bits, key: BlockKey { owner, addr: net.network().into() } }
 }
 
 fn encode_enforcement(enforced: Enforcement) -> u32 {

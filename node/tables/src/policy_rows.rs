@@ -5,15 +5,17 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 use skep_abi::{
-    BlockPrefix, CT_ANSWERED, CT_DENIED, CT_ORIGIN_LOW, Ct, CtKey, EP_EGRESS, EP_INGRESS, Ip, PEER_ANY_POD,
-    PEER_ANYONE, POLICY_ALLOW, POLICY_BITS_PEER, POLICY_BITS_PROTO, POLICY_INGRESS, PolicyPrefix, PolicyRow, RuleKey,
+    ACTION_ACCEPT, ACTION_PASS, BLOCK_BITS_OWNER, BlockPrefix, CT_ANSWERED, CT_DENIED, CT_ORIGIN_LOW, Ct, CtKey,
+    EP_EGRESS, EP_INGRESS, Ip, PEER_ANY_POD, PEER_ANYONE, POLICY_BITS_PEER, POLICY_BITS_PROTO, POLICY_INGRESS,
+    PolicyPrefix, PolicyRow, PolicyRule, RuleKey, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT,
 };
 use skep_netmodel::{Enforcement, Ports};
 
-use crate::PolicyDump;
 use crate::policy::encode;
+use crate::show::prefix;
+use crate::{PolicyDump, Show as _};
 
-/// A row of `POLICY`.
+/// A rule in a row of `POLICY`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct PolicyEntry {
     /// Id of the identity that the policy selects.
@@ -28,11 +30,11 @@ pub struct PolicyEntry {
     pub peer: String,
     /// `any`, `TCP`, `80/TCP`, `80-95/TCP`.
     pub ports: String,
-    /// `allow` or `deny`.
+    /// `allow`, `pass` or `deny`.
     pub verdict: &'static str,
-    /// Rule that the row comes from, as `namespace/name ingress[0]`.
+    /// The rule, as [`rule_text`] writes it.
     pub rule: String,
-    /// Policy lookups that matched the rule.
+    /// Policy lookups that the rule decided or passed on.
     pub hits: u64,
 }
 
@@ -98,32 +100,54 @@ impl Difference {
     }
 }
 
-/// The rows of allowed traffic with the hits of their rules, sorted by their texts.
+/// The policies' rules in all rows, with their hits, sorted by their texts.
 pub fn decode_policy(dump: &PolicyDump, hits: &BTreeMap<RuleKey, u64>) -> Vec<PolicyEntry> {
-    let entry = |(prefix, row): (&PolicyPrefix, &PolicyRow)| {
-        let rule = RuleKey { policy: row.policy, index: row.index, direction: prefix.key.direction, pad: 0 };
-        PolicyEntry { hits: hits.get(&rule).copied().unwrap_or(0), ..decode_row(prefix, row, &dump.names) }
+    let rules = dump.rows.iter().flat_map(|(prefix, row)| [(prefix, row.admin), (prefix, row.other)]);
+    let entry = |(prefix, rule): (&PolicyPrefix, PolicyRule)| {
+        let key = RuleKey { policy: rule.policy, index: rule.index(), direction: prefix.key.direction, pad: 0 };
+        PolicyEntry { hits: hits.get(&key).copied().unwrap_or(0), ..decode_rule(prefix, rule, &dump.names) }
     };
-    let mut entries: Vec<PolicyEntry> = dump.rows.iter().map(entry).collect();
+    let mut entries: Vec<PolicyEntry> = rules.filter(|(_, rule)| rule.tier() != TIER_DEFAULT).map(entry).collect();
     entries.sort_by(|a, b| {
         (&a.subject, a.direction, &a.peer, &a.ports).cmp(&(&b.subject, b.direction, &b.peer, &b.ports))
     });
     entries
 }
 
-fn decode_row(prefix: &PolicyPrefix, row: &PolicyRow, names: &BTreeMap<u32, String>) -> PolicyEntry {
+/// A rule as `namespace/name ingress[0]`, `Admin:name egress[1]` or `Baseline:name egress[2]`.
+/// `policy` is the text of the policy's id, and `direction` is `POLICY_INGRESS` or `POLICY_EGRESS`.
+pub fn rule_text(rule: PolicyRule, policy: &str, direction: u8) -> String {
+    let tier = match rule.tier() {
+        TIER_ADMIN => "Admin:",
+        TIER_BASELINE => "Baseline:",
+        _ => "",
+    };
+    format!("{tier}{} {}[{}]", policy.trim_start_matches("policy "), direction_text(direction), rule.index())
+}
+
+pub(crate) fn action_text(rule: PolicyRule) -> &'static str {
+    match rule.action() {
+        ACTION_ACCEPT => "allow",
+        ACTION_PASS => "pass",
+        _ => "deny",
+    }
+}
+
+pub(crate) fn direction_text(direction: u8) -> &'static str {
+    if direction == POLICY_INGRESS { "ingress" } else { "egress" }
+}
+
+fn decode_rule(prefix: &PolicyPrefix, rule: PolicyRule, names: &BTreeMap<u32, String>) -> PolicyEntry {
     let key = &prefix.key;
-    let direction = if key.direction == POLICY_INGRESS { "ingress" } else { "egress" };
-    let policy = text(names, row.policy);
     PolicyEntry {
         subject_id: key.subject,
         subject: text(names, key.subject),
-        direction,
+        direction: direction_text(key.direction),
         peer_id: key.peer,
         peer: text(names, key.peer),
         ports: decode_ports(prefix).to_string(),
-        verdict: if row.verdict == POLICY_ALLOW { "allow" } else { "deny" },
-        rule: format!("{} {direction}[{}]", policy.trim_start_matches("policy "), row.index),
+        verdict: action_text(rule),
+        rule: rule_text(rule, &text(names, rule.policy), key.direction),
         hits: 0,
     }
 }
@@ -171,9 +195,8 @@ fn decode_enforcement(flags: u32) -> Enforcement {
     Enforcement { ingress: flags & EP_INGRESS != 0, egress: flags & EP_EGRESS != 0 }
 }
 
-fn block_text(block: &BlockPrefix) -> String {
-    let address = IpAddr::from(Ip(block.addr));
-    format!("{address}/{}", if address.is_ipv4() { block.bits.saturating_sub(96) } else { block.bits })
+pub(crate) fn block_text(block: &BlockPrefix) -> String {
+    prefix(block.key.addr.into(), block.bits.saturating_sub(BLOCK_BITS_OWNER))
 }
 
 /// A flow; `None` if it has timed out.
@@ -212,9 +235,8 @@ pub fn verify_policy(state: &skep_netmodel::PolicyState, held: &PolicyDump) -> V
     let mut names = held.names.clone();
     names.extend(wanted.names.clone());
     let row = |key: &PolicyPrefix, row: &PolicyRow| {
-        let one = decode_row(key, row, &names);
-        let key = format!("{} {} {} {}", one.subject, one.direction, one.peer, one.ports);
-        (key, format!("{} by {}", one.verdict, one.rule))
+        let one = decode_rule(key, row.decider(), &names);
+        (format!("{} {} {} {}", one.subject, one.direction, one.peer, one.ports), row.show())
     };
     let mut found = Vec::new();
     compare("POLICY", &wanted.rows, &held.rows, row, &mut found);
@@ -227,6 +249,7 @@ pub fn verify_policy(state: &skep_netmodel::PolicyState, held: &PolicyDump) -> V
     let endpoint =
         |address: &IpAddr, flags: &u32| (address.to_string(), format!("policed {}", decode_enforcement(*flags)));
     compare("ENDPOINTS", &wanted.endpoints, &held.endpoints, endpoint, &mut found);
+    compare("DOMAINS", &wanted.domains, &held.domains, |pattern, id| (pattern.clone(), id.to_string()), &mut found);
     compare("NAMES", &wanted.names, &held.names, |id, name| (id.to_string(), name.clone()), &mut found);
     found
 }
@@ -254,21 +277,24 @@ fn compare<K: Ord, V: PartialEq>(
 
 #[cfg(test)]
 mod tests {
-    use skep_netmodel::{Direction, PolicyState, RowKey, Rule};
+    use skep_netmodel::{Action, Block, Direction, PolicyState, Row, RowKey, Rule, Tier};
 
     use super::*;
     use crate::PolicyPlan;
 
     fn state() -> PolicyState {
         let mut state = PolicyState::default();
-        for (id, name) in [(20, "pods x{app=a}"), (21, "policy x/web"), (22, "block 10.0.0.0/8")] {
+        for (id, name) in [(20, "pods x{app=a}"), (21, "policy x/web"), (22, "block 10.0.0.0/8"), (23, "policy all")] {
             state.names.insert(id, name.to_owned());
         }
         let ports = Ports { proto: 6, port: 80, bits: 12 };
-        let rule = Rule { policy: 21, index: 2 };
-        state.rows.insert(RowKey { subject: 20, direction: Direction::Ingress, peer: 22, ports }, rule);
-        state.rows.insert(RowKey { subject: 20, direction: Direction::Egress, peer: 0, ports: Ports::ANY }, rule);
-        state.blocks.insert("10.0.0.0/8".parse().unwrap(), 22);
+        let rule = Rule { policy: 21, tier: Tier::NetworkPolicy, index: 2, ..Rule::DEFAULT };
+        let row = Row { admin: None, other: Some(rule) };
+        state.rows.insert(RowKey { subject: 20, direction: Direction::Ingress, peer: 22, ports }, row);
+        let admin = Some(Rule { policy: 23, tier: Tier::Admin, priority: 1_000, index: 24, action: Action::Pass });
+        let row = Row { admin, other: Some(Rule::DEFAULT) };
+        state.rows.insert(RowKey { subject: 20, direction: Direction::Egress, peer: 0, ports: Ports::ANY }, row);
+        state.blocks.insert(Block { is_cluster: false, net: "10.0.0.0/8".parse().unwrap() }, 22);
         state.endpoints.insert([10, 42, 0, 2].into(), Enforcement::BOTH);
         state
     }
@@ -280,7 +306,8 @@ mod tests {
         assert_eq!((rows[0].hits, rows[1].hits), (0, 5));
         assert_eq!((rows[0].direction, rows[0].peer.as_str(), rows[0].ports.as_str()), ("egress", "anyone", "any"));
         assert_eq!((rows[1].peer.as_str(), rows[1].ports.as_str()), ("block 10.0.0.0/8", "80-95/TCP"));
-        assert_eq!(rows[1].rule, "x/web ingress[2]");
+        let rules: Vec<_> = rows.iter().map(|row| (row.verdict, row.rule.as_str())).collect();
+        assert_eq!(rules, [("pass", "Admin:all egress[24]"), ("allow", "x/web ingress[2]")]);
         assert_eq!(decode_identities(&encode(&state()))[0].address, "10.0.0.0/8");
     }
 

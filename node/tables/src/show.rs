@@ -4,16 +4,17 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use serde::Serialize;
 use skep_abi::{
-    Affinity, AffinityKey, Announced, AnnouncedKey, Backend, BackendKey, Be16, BlockPrefix, Config, Ct, CtKey, Egress,
-    Endpoint, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, NAT_ENDED, NAT_FORWARD, Name, NameKey, NatFlow, NatKey,
-    Origin, POLICY_ALLOW, POLICY_INGRESS, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote,
-    RouteKey, RoutePrefix, SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, Source, SourcePrefix, Svc, SvcKey, UdpOriginKey,
+    Affinity, AffinityKey, Announced, AnnouncedKey, BLOCK_OF_CLUSTER, Backend, BackendKey, Be16, BlockPrefix, Config,
+    Ct, CtKey, Egress, Endpoint, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, NAT_ENDED, NAT_FORWARD, Name,
+    NameKey, NatFlow, NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PolicyRule, PrefixKey,
+    Remote, Resolved, ResolvedKey, RouteKey, RoutePrefix, SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, Source, SourcePrefix,
+    Svc, SvcKey, UdpOriginKey, Versioned,
 };
 use skep_netmodel::{Algorithm, BackendState, WEIGHT_DEFAULT};
 
 use crate::balancing::{decode_algorithm, decode_row};
 use crate::decode::protocol;
-use crate::policy_rows::decode_ports;
+use crate::policy_rows::{action_text, block_text, decode_ports, direction_text};
 
 /// An element of a map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -43,7 +44,7 @@ fn end(address: &Ip, port: Be16) -> SocketAddr {
     SocketAddr::new((*address).into(), port.get())
 }
 
-fn prefix(address: IpAddr, bits: u32) -> String {
+pub(crate) fn prefix(address: IpAddr, bits: u32) -> String {
     let mapped = if address.is_ipv4() { Ip::MAPPED_BITS } else { 0 };
     format!("{address}/{}", bits.saturating_sub(mapped))
 }
@@ -246,21 +247,46 @@ impl Show for Peer {
 
 impl Show for BlockPrefix {
     fn show(&self) -> String {
-        prefix(Ip(self.addr).into(), self.bits)
+        let owner = if self.key.owner == BLOCK_OF_CLUSTER { "network" } else { "block" };
+        format!("{owner} {}", block_text(self))
     }
 }
 
 impl Show for PolicyPrefix {
     fn show(&self) -> String {
-        let direction = if self.key.direction == POLICY_INGRESS { "ingress" } else { "egress" };
+        let direction = direction_text(self.key.direction);
         format!("subject {} {direction} peer {} {}", self.key.subject, self.key.peer, decode_ports(self))
     }
 }
 
 impl Show for PolicyRow {
     fn show(&self) -> String {
-        let verdict = if self.verdict == POLICY_ALLOW { "allow" } else { "deny" };
-        format!("{verdict} by rule {} of policy {}", self.index, self.policy)
+        let text = |rule: PolicyRule| match rule.policy {
+            0 => "allow by default".to_owned(),
+            policy => format!("{} by rule {} of policy {policy}", action_text(rule), rule.index()),
+        };
+        let rules = [self.admin, self.other].into_iter().filter(|rule| *rule != PolicyRule::default());
+        rules.map(text).collect::<Vec<_>>().join(", before ")
+    }
+}
+
+impl<T: Show + Copy> Show for Versioned<T> {
+    fn show(&self) -> String {
+        { self.after }.show()
+    }
+}
+
+impl Show for ResolvedKey {
+    fn show(&self) -> String {
+        format!("{} for interface {}", self.addr, self.ifindex)
+    }
+}
+
+impl Show for Resolved {
+    fn show(&self) -> String {
+        let slots = self.patterns.iter().zip(self.expires_s).filter(|(id, _)| **id != 0);
+        let slots: Vec<String> = slots.map(|(id, expires_s)| format!("peer {id} until {expires_s} s")).collect();
+        format!("{}: {}", self.name.as_str(), slots.join(", "))
     }
 }
 

@@ -11,6 +11,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 use skep_apiserver::ObjectChange;
 use skep_netmodel::reference::{self, Cluster, Party, Target};
+use skep_netmodel::{ClusterNetworkPolicy, Direction};
 use skep_netstream::v1::{FollowRequest, Phase, WaitRequest};
 use skep_netstream::{NODE_FEATURE, Replica, Sink as _, Streamed};
 use tokio_util::sync::CancellationToken;
@@ -26,7 +27,8 @@ const SERVICES: usize = 2;
 const SLICES: usize = 3;
 const PODS: usize = 4;
 const POLICIES: usize = 5;
-const LEASES: usize = 7;
+const CLUSTER_POLICIES: usize = 7;
+const LEASES: usize = 8;
 
 /// A store with one server.
 #[derive(Default)]
@@ -151,6 +153,16 @@ fn step() -> impl Strategy<Value = Step> {
             false => json!({"spec": {"podSelector": subject, "ingress": [{"from": peers, "ports": ports}]}}),
         }
     });
+    let pods = || {
+        (selector(), selector()).prop_map(|(it, pods)| json!({"pods": {"namespaceSelector": it, "podSelector": pods}}))
+    };
+    let (action, tier) =
+        (prop::sample::select(vec!["Accept", "Deny", "Pass"]), prop::sample::select(vec!["Admin", "Baseline"]));
+    let cluster_policy =
+        (tier, pods(), action, pods(), any::<bool>()).prop_map(|(tier, subject, action, peer, is_egress)| {
+            let (direction, peers) = if is_egress { ("egress", "to") } else { ("ingress", "from") };
+            json!({"spec": {"tier": tier, "subject": subject, direction: [{"action": action, peers: [peer]}]}})
+        });
     let write = |source, key: String, object: Option<Value>| Step::Write(source, key, object.unwrap_or_default());
     let pods = (0..2u8, 0..4u8, prop::option::weighted(0.8, (0..3u8, 0..2u8, prop::bool::weighted(0.8))));
     let pods = pods.prop_map(move |(namespace, name, spec): (u8, u8, Option<(u8, u8, bool)>)| {
@@ -161,7 +173,8 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => pods,
         4 => (0..2usize, 0..3usize, prop::option::weighted(0.7, policy)).prop_map(move |(it, name, object)| write(POLICIES, format!("n{it}/q{name}"), object)),
-        1 => (0..2usize, 0..2usize).prop_map(move |(it, app)| write(NAMESPACES, format!("n{it}"), Some(json!({"metadata": {"labels": {"app": app.to_string()}}})))),
+        3 => (0..3usize, prop::option::weighted(0.7, cluster_policy)).prop_map(move |(name, object)| write(CLUSTER_POLICIES, format!("c{name}"), object)),
+        3 => (0..2usize, 0..2usize).prop_map(move |(it, app)| write(NAMESPACES, format!("n{it}"), Some(json!({"metadata": {"labels": {"app": app.to_string()}}})))),
         2 => (0..3usize, prop::option::of(1..3_u16)).prop_map(move |(name, port)| write(SERVICES, format!("n0/s{name}"), port.map(service))),
         4 => (0..3_usize).prop_map(Step::Send),
         1 => (0..3_usize).prop_map(Step::Reconnect),
@@ -175,26 +188,20 @@ fn verdicts(known: &Cluster, all: &[Pod], node: &str) -> Vec<bool> {
     let party = |ip: IpAddr| Party { address: ip, pod: known.pods.iter().find(|pod| address(pod) == Some(ip)) };
     let own = all.iter().filter(|pod| pod.spec.as_ref().unwrap().node_name.as_deref() == Some(node));
     let mut verdicts = Vec::new();
-    for (pod, own) in own.filter_map(|pod| Some((pod, address(pod)?))) {
-        // The other end's policies are its own node's business.
-        for is_egress in [false, true] {
-            let applies = |it: &&NetworkPolicy| {
-                it.namespace() == pod.namespace() && it.spec.as_ref().unwrap().egress.is_some() == is_egress
-            };
-            let cluster =
-                Cluster { policies: known.policies.iter().filter(applies).cloned().collect(), ..known.clone() };
-            for other in all.iter().filter_map(address) {
-                let (from, to) = if is_egress { (own, other) } else { (other, own) };
-                verdicts.push(reference::allowed(
-                    &cluster,
-                    party(from),
-                    party(to),
-                    Target { protocol: "TCP", port: 80 },
-                ));
-            }
+    // The other end's policies are its own node's business.
+    for (own, other) in own.filter_map(address).flat_map(|own| all.iter().filter_map(address).map(move |it| (own, it)))
+    {
+        for (direction, from, to) in [(Direction::Egress, own, other), (Direction::Ingress, other, own)] {
+            let target = Target { protocol: "TCP", port: 80 };
+            verdicts.push(reference::allowed_in(known, direction, party(from), party(to), target));
         }
     }
     verdicts
+}
+
+/// The namespaces in which the node isolates unknown pods.
+fn annotated(replica: &Replica) -> Vec<String> {
+    list::<Namespace>(replica).iter().filter(|it| !it.annotations().is_empty()).map(|it| it.name_any()).collect()
 }
 
 fn address(pod: &Pod) -> Option<IpAddr> {
@@ -218,10 +225,10 @@ proptest! {
                 }
             }
         }
-        let all = Cluster { namespaces: world.all(NAMESPACES), pods: world.all(PODS), policies: world.all(POLICIES) };
+        let all = Cluster { namespaces: world.all(NAMESPACES), pods: world.all(PODS), policies: world.all(POLICIES), cluster_policies: world.all(CLUSTER_POLICIES) };
         for (name, replica) in &replicas {
             world.send(name, replica);
-            let known = Cluster { namespaces: list::<Namespace>(replica), pods: list(replica), policies: list(replica) };
+            let known = Cluster { namespaces: list::<Namespace>(replica), pods: list(replica), policies: list(replica), cluster_policies: list(replica) };
             prop_assert_eq!(verdicts(&known, &all.pods, name), verdicts(&all, &all.pods, name));
             prop_assert_eq!(names(&list::<Service>(replica)), names(&world.all::<Service>(SERVICES)));
             // Nothing stale is left: a new node gets the same from a new server.
@@ -233,6 +240,8 @@ proptest! {
             let values = |replica| list::<Pod>(replica).iter().map(|pod| pod.entry().hash).collect::<Vec<_>>();
             prop_assert_eq!(values(&fresh), values(replica));
             prop_assert_eq!(names(&list::<NetworkPolicy>(&fresh)), names(&known.policies));
+            prop_assert_eq!(names(&list::<ClusterNetworkPolicy>(&fresh)), names(&known.cluster_policies));
+            prop_assert_eq!(annotated(&fresh), annotated(replica));
         }
     }
 }
@@ -260,6 +269,33 @@ fn a_node_gets_only_the_policies_and_pods_that_concern_it() {
     world.write(PODS, "n/other", pod("b", "other", "10.42.1.1"));
     world.send("a", &a);
     assert_eq!(Vec::from_iter(names(&list::<Pod>(&a))), ["n/web"]);
+}
+
+#[test]
+fn a_cluster_policy_follows_the_labels_of_namespaces_and_nodes() {
+    let mut world = World::default();
+    let replica = world.join("a");
+    let labelled = |role: &str| json!({"metadata": {"labels": {"role": role}}, "status": {"addresses": [{"type": "ExternalIP", "address": "192.0.2.7"}]}});
+    let selector = json!({"matchLabels": {"role": "chosen"}});
+    let rule = json!({"action": "Deny", "to": [{"nodes": selector}]});
+    world.write(
+        CLUSTER_POLICIES,
+        "c",
+        json!({"spec": {"tier": "Admin", "subject": {"namespaces": selector}, "egress": [rule]}}),
+    );
+    world.write(PODS, "n/web", pod("a", "web", "10.42.0.1"));
+    let mut networks_after = |source, name: &str, role: &str| {
+        world.write(source, name, labelled(role));
+        world.send("a", &replica);
+        let policy = list::<ClusterNetworkPolicy>(&replica).pop();
+        assert_eq!(annotated(&replica), ["n"], "its pods may be peers");
+        json!(policy)["spec"]["egress"][0]["peers"][0]["networks"].clone()
+    };
+    assert_eq!(networks_after(NAMESPACES, "n", "other"), Value::Null);
+    assert_eq!(networks_after(NAMESPACES, "n", "chosen"), json!([]));
+    assert_eq!(networks_after(NODES, "b", "chosen"), json!(["192.0.2.7/32"]));
+    assert_eq!(networks_after(NODES, "b", "other"), json!([]));
+    assert_eq!(networks_after(NAMESPACES, "n", "other"), Value::Null);
 }
 
 #[test]

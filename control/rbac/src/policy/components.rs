@@ -117,6 +117,8 @@ fn processes() -> Vec<ClusterRole> {
                 rule(READ, &[CORE], &["endpoints", "namespaces", "services"]),
                 rule(READ, &[DISCOVERY], &["endpointslices"]),
                 rule(READ, &[NETWORKING], &["networkpolicies"]),
+                // For the UID in an Event about one.
+                rule(&["list"], &["policy.networking.k8s.io"], &["clusternetworkpolicies"]),
             ],
         ),
         // Bound in one namespace, to the nodes that serve Gateways and Ingresses (ADR 280).

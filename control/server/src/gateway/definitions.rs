@@ -4,6 +4,8 @@
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use serde_json::{Value, json};
 
+use crate::definition::{list, list_by, number, object, one_of, port, selector, strings, text, with};
+
 pub(super) const GROUP: &str = "gateway.networking.k8s.io";
 /// Definitions in Kubernetes' own groups must say where their API was approved.
 const APPROVAL: &str = "https://github.com/kubernetes-sigs/gateway-api/pull/4530";
@@ -11,21 +13,8 @@ const DOMAIN: &str = r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-
 /// The value of a label, or its key without the prefix.
 const NAME: &str = "([A-Za-z0-9][-A-Za-z0-9_.]{0,61})?[A-Za-z0-9]";
 
-fn with(mut schema: Value, key: &str, value: impl Into<Value>) -> Value {
-    schema[key] = value.into();
-    schema
-}
-
-fn text() -> Value {
-    json!({"type": "string", "maxLength": 4096})
-}
-
 fn text_or(default: &str) -> Value {
     with(text(), "default", default)
-}
-
-fn one_of(values: &[&str]) -> Value {
-    json!({"type": "string", "enum": values})
 }
 
 /// The first value is the default.
@@ -33,33 +22,8 @@ fn mode(values: &[&str]) -> Value {
     with(one_of(values), "default", values[0])
 }
 
-fn number(min: u32, max: u32) -> Value {
-    json!({"type": "integer", "minimum": min, "maximum": max})
-}
-
-fn port() -> Value {
-    number(1, 65_535)
-}
-
 fn hostname() -> Value {
     json!({"type": "string", "maxLength": 253, "pattern": format!(r"^(\*\.)?{DOMAIN}$")})
-}
-
-fn list(max: u32, items: Value) -> Value {
-    with(json!({"type": "array", "maxItems": max}), "items", items)
-}
-
-/// A list in which a field is unique.
-fn list_by(key: &str, max: u32, items: Value) -> Value {
-    with(with(list(max, items), "x-kubernetes-list-type", "map"), "x-kubernetes-list-map-keys", vec![key])
-}
-
-fn object(required: &[&str], properties: Value) -> Value {
-    with(json!({"type": "object", "required": required}), "properties", properties)
-}
-
-fn strings() -> Value {
-    json!({"type": "object", "additionalProperties": {"type": "string"}})
 }
 
 /// Labels or annotations.
@@ -81,13 +45,7 @@ fn reference(group: &str, kind: &str, more: &[(&str, Value)]) -> Value {
 }
 
 fn gateway() -> Value {
-    let requirement = object(
-        &["key", "operator"],
-        json!({"key": text(), "operator": one_of(&["In", "NotIn", "Exists", "DoesNotExist"]),
-            "values": list(64, text())}),
-    );
-    let selector = object(&[], json!({"matchLabels": strings(), "matchExpressions": list(64, requirement)}));
-    let namespaces = object(&[], json!({"from": mode(&["Same", "All", "Selector"]), "selector": selector}));
+    let namespaces = object(&[], json!({"from": mode(&["Same", "All", "Selector"]), "selector": selector()}));
     let kinds = list(8, object(&["kind"], json!({"group": text_or(GROUP), "kind": text()})));
     let allowed =
         object(&[], json!({"namespaces": with(namespaces, "default", json!({"from": "Same"})), "kinds": kinds}));

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use skep_abi::{
-    Be16, CT_SHARE_MAX, Ct, CtBucket, CtKey, EP_EGRESS, EP_INGRESS, Ip, Ip4, POLICY_ALLOW, POLICY_DENY, POLICY_INGRESS,
-    PROTO_TCP, PROTO_UDP, Peer, PolicyEpoch, PolicyKey,
+    ACTION_ACCEPT, ACTION_DENY, Be16, CT_SHARE_MAX, Ct, CtBucket, CtKey, EP_EGRESS, EP_INGRESS, Ip, Ip4,
+    POLICY_INGRESS, PROTO_TCP, PROTO_UDP, Peer, PolicyEpoch, PolicyKey, PolicyRow, PolicyRule, TIER_BASELINE,
 };
 
 use crate::conntrack::{CtLookup, Flows, is_expired, lookup_cache};
 use crate::flow::Flow;
 use crate::packet::{Frame, Part, TCP_ACK, TCP_SYN};
-use crate::policy::{End, Policies, Verdict, enforce, is_related, passes_by_cache};
+use crate::policy::{End, Policies, Search, Verdict, enforce, is_related, passes_by_cache};
 use crate::verdict_cache::{CachedVerdict, VERDICT_CACHE_ROWS};
 
 const FIN: u8 = 0x01;
@@ -37,6 +37,8 @@ struct Node {
     asked: Cell<u32>,
     now_ms: Cell<u64>,
     generation: Cell<u32>,
+    /// How often the version changes between two reads.
+    commits: Cell<u32>,
     /// Whether packets do not come from the host stack.
     spoofed: Cell<bool>,
     /// The end that opened the connection between A and B, by B's socket.
@@ -84,12 +86,26 @@ impl Flows for Node {
 }
 
 impl Policies for Node {
-    fn verdicts(&self, key: &PolicyKey, peers: &[u32; 5]) -> u8 {
-        let row = |&peer: &u32| self.rows.get(&PolicyKey { peer, ..*key }).copied().unwrap_or(0);
-        peers.iter().map(row).fold(0, |all, one| all | one)
+    fn version(&self) -> u64 {
+        self.commits.replace(self.commits.get().saturating_sub(1)).into()
     }
 
-    fn peer(&self, addr: &Ip) -> Peer {
+    fn with_search<T>(&self, evaluate: impl FnOnce(&mut Search) -> T) -> Option<T> {
+        Some(evaluate(&mut Search::default()))
+    }
+
+    fn add_row(&self, search: &mut Search, peer: u32) {
+        if let Some(&action) = self.rows.get(&PolicyKey { peer, ..search.row.key }) {
+            let other = PolicyRule::new(1, TIER_BASELINE, 0, 0, action);
+            search.found = search.found.merge(PolicyRow { other, ..PolicyRow::default() });
+        }
+    }
+
+    fn find_domains(&self, _: &mut Search, _: &Ip, _: &Ip) {}
+
+    fn count_hit(&self, _: PolicyRule, _: u8) {}
+
+    fn peer(&self, addr: &Ip, _: &Search) -> Peer {
         match addr.mapped() {
             Some(A) => Peer { identity: 100, namespace: 50 },
             Some(B) => Peer { identity: 200, namespace: 50 },
@@ -97,8 +113,8 @@ impl Policies for Node {
         }
     }
 
-    fn block(&self, addr: &Ip) -> u32 {
-        if *addr == Ip::from(A) { 70 } else { 0 }
+    fn block(&self, search: &Search) -> u32 {
+        if search.block.key.addr == Ip::from(A) { 70 } else { 0 }
     }
 
     fn is_node(&self, addr: &Ip) -> bool {
@@ -190,7 +206,7 @@ fn answer(flags: u8) -> Flow {
 
 #[test]
 fn replies_pass_where_only_the_way_in_is_allowed() {
-    let node = Node::with_rows(&[(100, POLICY_ALLOW)]);
+    let node = Node::with_rows(&[(100, ACTION_ACCEPT)]);
     assert_eq!(node.see(answer(TCP_SYN | TCP_ACK)), Verdict::Egress);
     assert_eq!(node.see(ask(TCP_SYN)), Verdict::Pass);
     assert_eq!(node.see(answer(TCP_SYN | TCP_ACK)), Verdict::Pass);
@@ -201,18 +217,26 @@ fn replies_pass_where_only_the_way_in_is_allowed() {
 #[test]
 fn every_name_of_the_other_side_counts_and_a_denial_wins() {
     for peer in [0, 1, 50, 70, 100] {
-        assert_eq!(Node::with_rows(&[(peer, POLICY_ALLOW)]).see(ask(TCP_SYN)), Verdict::Pass, "{peer}");
-        let both = Node::with_rows(&[(peer, POLICY_ALLOW), (if peer == 100 { 50 } else { 100 }, POLICY_DENY)]);
+        assert_eq!(Node::with_rows(&[(peer, ACTION_ACCEPT)]).see(ask(TCP_SYN)), Verdict::Pass, "{peer}");
+        let both = Node::with_rows(&[(peer, ACTION_ACCEPT), (if peer == 100 { 50 } else { 100 }, ACTION_DENY)]);
         assert_eq!(both.see(ask(TCP_SYN)), Verdict::Ingress, "{peer}");
     }
-    assert_eq!(Node::with_rows(&[(60, POLICY_ALLOW)]).see(ask(TCP_SYN)), Verdict::Ingress);
+    assert_eq!(Node::with_rows(&[(60, ACTION_ACCEPT)]).see(ask(TCP_SYN)), Verdict::Ingress);
     let stranger = tcp((Ip4([9, 9, 9, 9]), 5), (B, 80), TCP_SYN);
     assert_eq!(
-        Node::with_rows(&[(1, POLICY_ALLOW)]).see(stranger),
+        Node::with_rows(&[(1, ACTION_ACCEPT)]).see(stranger),
         Verdict::Ingress,
         "an external address is not a pod"
     );
-    assert_eq!(Node::with_rows(&[(0, POLICY_ALLOW)]).see(stranger), Verdict::Pass);
+    assert_eq!(Node::with_rows(&[(0, ACTION_ACCEPT)]).see(stranger), Verdict::Pass);
+}
+
+#[test]
+fn a_verdict_that_a_commit_interrupts_is_not_used() {
+    for (commits, verdict) in [(4, Verdict::Pass), (5, Verdict::Ingress)] {
+        let node = Node { commits: commits.into(), ..Node::with_rows(&[(100, ACTION_ACCEPT)]) };
+        assert_eq!(node.see(ask(TCP_SYN)), verdict, "{commits}");
+    }
 }
 
 #[test]
@@ -230,7 +254,7 @@ fn the_node_reaches_its_pods_and_gets_answers() {
 
 #[test]
 fn a_connection_that_is_denied_later_stops_for_both_ends_until_it_is_allowed_again() {
-    let mut node = Node { crowded: true, ..Node::with_rows(&[(100, POLICY_ALLOW)]) };
+    let mut node = Node { crowded: true, ..Node::with_rows(&[(100, ACTION_ACCEPT)]) };
     node.see(ask(TCP_SYN));
     node.see(answer(TCP_SYN | TCP_ACK));
     node.flood(1..5);
@@ -252,10 +276,10 @@ fn a_connection_that_is_denied_later_stops_for_both_ends_until_it_is_allowed_aga
 
 #[test]
 fn a_connection_older_than_the_policy_goes_on_if_either_end_may_have_begun_it() {
-    let mut node = Node::with_rows(&[(100, POLICY_ALLOW)]);
+    let mut node = Node::with_rows(&[(100, ACTION_ACCEPT)]);
     assert_eq!(node.see(ask(TCP_ACK)), Verdict::Egress);
     let out = PolicyKey { subject: 200, peer: 100, direction: 1, proto: PROTO_TCP, port: Be16::new(4000) };
-    node.rows.insert(out, POLICY_ALLOW);
+    node.rows.insert(out, ACTION_ACCEPT);
     assert_eq!(node.see(answer(TCP_ACK)), Verdict::Pass);
     assert_eq!(node.see(ask(TCP_ACK)), Verdict::Pass);
 }
@@ -264,7 +288,7 @@ fn a_connection_older_than_the_policy_goes_on_if_either_end_may_have_begun_it() 
 fn the_socket_tells_who_has_opened_a_connection_without_an_entry() {
     for (opener, verdicts) in [(A, [Verdict::Pass; 2]), (B, [Verdict::Egress; 2])] {
         for first in 0..2 {
-            let mut node = Node { opener: Some(opener), ..Node::with_rows(&[(100, POLICY_ALLOW)]) };
+            let mut node = Node { opener: Some(opener), ..Node::with_rows(&[(100, ACTION_ACCEPT)]) };
             let mut packets = [ask(TCP_ACK), answer(TCP_ACK)];
             packets.rotate_left(first);
             assert_eq!(packets.map(|packet| node.see(packet)), verdicts);
@@ -278,7 +302,7 @@ fn the_socket_tells_who_has_opened_a_connection_without_an_entry() {
 
 #[test]
 fn a_syn_the_other_way_is_another_connection() {
-    let node = Node::with_rows(&[(100, POLICY_ALLOW)]);
+    let node = Node::with_rows(&[(100, ACTION_ACCEPT)]);
     node.see(ask(TCP_SYN));
     node.see(answer(TCP_SYN | TCP_ACK));
     assert_eq!(node.see(answer(TCP_SYN)), Verdict::Egress);
@@ -287,7 +311,7 @@ fn a_syn_the_other_way_is_another_connection() {
 
 #[test]
 fn ends_give_their_place_back_and_ports_are_used_again() {
-    let node = Node { crowded: true, ..Node::with_rows(&[(100, POLICY_ALLOW)]) };
+    let node = Node { crowded: true, ..Node::with_rows(&[(100, ACTION_ACCEPT)]) };
     for end in [[ask(FIN | TCP_ACK), answer(FIN | TCP_ACK)], [answer(TCP_ACK), answer(RST)]] {
         node.see(ask(TCP_SYN));
         node.see(answer(TCP_SYN | TCP_ACK));
@@ -304,7 +328,7 @@ fn ends_give_their_place_back_and_ports_are_used_again() {
 #[test]
 fn silence_ends_a_flow() {
     for (answered, seconds) in [(false, 60), (true, 21_600)] {
-        let node = Node::with_rows(&[(100, POLICY_ALLOW)]);
+        let node = Node::with_rows(&[(100, ACTION_ACCEPT)]);
         node.see(ask(TCP_SYN));
         if answered {
             node.see(answer(TCP_SYN | TCP_ACK));
@@ -322,7 +346,7 @@ fn silence_ends_a_flow() {
 #[test]
 fn a_flood_evicts_only_unestablished_or_over_quota_flows() {
     for (share, held) in [(CT_SHARE_MAX - 1, Verdict::Pass), (CT_SHARE_MAX, Verdict::Egress)] {
-        let node = Node { crowded: true, ..Node::with_rows(&[(100, POLICY_ALLOW)]) };
+        let node = Node { crowded: true, ..Node::with_rows(&[(100, ACTION_ACCEPT)]) };
         node.shares.borrow_mut().insert(1, share);
         node.see(ask(TCP_SYN));
         node.see(tcp((A, 3999), (B, 80), TCP_SYN));
@@ -337,7 +361,7 @@ fn a_flood_evicts_only_unestablished_or_over_quota_flows() {
 
 #[test]
 fn what_was_silent_for_too_long_makes_room_for_nothing() {
-    let node = Node { crowded: true, ..Node::with_rows(&[(100, POLICY_ALLOW)]) };
+    let node = Node { crowded: true, ..Node::with_rows(&[(100, ACTION_ACCEPT)]) };
     node.see(ask(TCP_SYN));
     node.see(answer(TCP_SYN | TCP_ACK));
     node.wait_ms(21_601_000);
@@ -347,7 +371,7 @@ fn what_was_silent_for_too_long_makes_room_for_nothing() {
 
 #[test]
 fn the_packets_of_a_moment_are_judged_once() {
-    let node = Node { crowded: true, ..Node::with_rows(&[(100, POLICY_ALLOW)]) };
+    let node = Node { crowded: true, ..Node::with_rows(&[(100, ACTION_ACCEPT)]) };
     let judged = |packet: Flow| {
         let before = node.asked.get();
         assert_eq!(node.see(packet), Verdict::Pass);
@@ -368,7 +392,7 @@ fn the_packets_of_a_moment_are_judged_once() {
 
 #[test]
 fn what_is_remembered_of_a_connection_is_its_target_and_who_opened_it() {
-    let mut node = Node::with_rows(&[(100, POLICY_ALLOW)]);
+    let mut node = Node::with_rows(&[(100, ACTION_ACCEPT)]);
     node.see(ask(TCP_SYN));
     // The rows are not read again, because the generation has not changed.
     node.rows.clear();
@@ -382,7 +406,7 @@ fn what_is_remembered_of_a_connection_is_its_target_and_who_opened_it() {
 
 #[test]
 fn errors_of_known_flows_are_related() {
-    let node = Node::with_rows(&[(100, POLICY_ALLOW)]);
+    let node = Node::with_rows(&[(100, ACTION_ACCEPT)]);
     node.see(ask(TCP_SYN));
     let mut bytes = std::vec![0u8; 12];
     bytes.extend([8, 0, 0x45, 0, 0, 0, 0, 0, 0, 0, 64, 1, 0, 0, 1, 1, 1, 1, 10, 0, 0, 1]);
@@ -401,8 +425,8 @@ proptest! {
     /// no packet that the tables deny.
     #[test]
     fn shares_match_the_ct_entries(packets in prop::collection::vec((0u16..7, any::<bool>(), 0u8..32, 0u32..40, any::<bool>(), 0u32..9), 0..60), crowded: bool) {
-        let mut node = Node { crowded, ..Node::with_rows(&[(100, POLICY_ALLOW)]) };
-        let mut plain = Node { forgetful: true, crowded, ..Node::with_rows(&[(100, POLICY_ALLOW)]) };
+        let mut node = Node { crowded, ..Node::with_rows(&[(100, ACTION_ACCEPT)]) };
+        let mut plain = Node { forgetful: true, crowded, ..Node::with_rows(&[(100, ACTION_ACCEPT)]) };
         let rows = node.rows.clone();
         for (port, ask, flags, wait, long, turn) in packets {
             let (a, b) = ((A, 4000 + port), (B, 80));

@@ -1,11 +1,13 @@
 //! Groups of peers that rules name, with their current ids.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 
 use crate::ObjectName;
 use crate::identity::{Identity, Labels};
+use crate::policy::Block;
 use crate::selector::Selector;
 
 /// A peer of a rule.
@@ -26,7 +28,9 @@ pub(crate) enum GroupKey {
     /// The selected identities.
     Pods { scope: Scope, pods: Selector },
     /// The address blocks inside `cidr` and outside the exceptions.
-    Block { cidr: IpNet, except: Vec<IpNet> },
+    Block { is_cluster: bool, cidr: IpNet, except: Vec<IpNet> },
+    /// A domain name or a wildcard, in lower case. It has an id of its own.
+    Domain(String),
 }
 
 /// Namespaces of the pods in a group.
@@ -44,6 +48,15 @@ pub(crate) struct Group {
 }
 
 impl Peer {
+    /// The selected pods of the selected namespaces.
+    pub(crate) fn of_pods(namespaces: Selector, pods: Selector) -> Self {
+        match (namespaces.is_empty(), pods.is_empty()) {
+            (true, true) => Self::AnyPod,
+            (false, true) => Self::Group(GroupKey::Namespaces(namespaces)),
+            (_, false) => Self::Group(GroupKey::Pods { scope: Scope::Selected(namespaces), pods }),
+        }
+    }
+
     /// The same pods, by their identities; `None` if the peer has no pods.
     pub(crate) fn by_identity(&self) -> Option<Self> {
         let pods = |scope| Some(Self::Group(GroupKey::Pods { scope, pods: Selector::default() }));
@@ -52,7 +65,7 @@ impl Peer {
             Self::Group(GroupKey::Namespace(name)) => pods(Scope::Own(name.clone())),
             Self::Group(GroupKey::Namespaces(selector)) => pods(Scope::Selected(selector.clone())),
             Self::Group(GroupKey::Pods { .. }) => Some(self.clone()),
-            Self::Group(GroupKey::Block { .. }) => None,
+            Self::Group(GroupKey::Block { .. } | GroupKey::Domain(_)) => None,
         }
     }
 }
@@ -63,7 +76,7 @@ impl GroupKey {
         match self {
             Self::Namespace(own) => own == name,
             Self::Namespaces(selector) => selector.matches(labels),
-            Self::Pods { .. } | Self::Block { .. } => false,
+            Self::Pods { .. } | Self::Block { .. } | Self::Domain(_) => false,
         }
     }
 
@@ -79,17 +92,19 @@ impl GroupKey {
 
     /// Whether an address block is a member. A block covers the addresses that are in no smaller
     /// block.
-    pub(crate) fn has_block(&self, net: &IpNet) -> bool {
-        let Self::Block { cidr, except } = self else { return false };
-        cidr.contains(net) && !except.iter().any(|hole| hole.contains(net))
+    pub(crate) fn has_block(&self, block: &Block) -> bool {
+        let Self::Block { is_cluster, cidr, except } = self else { return false };
+        let contains = |net: &IpNet| net.contains(&block.net);
+        *is_cluster == block.is_cluster && contains(cidr) && !except.iter().any(contains)
     }
 
-    /// The address blocks that it needs.
-    pub(crate) fn blocks(&self) -> impl Iterator<Item = &IpNet> {
-        let (cidr, except) = match self {
-            Self::Block { cidr, except } => (Some(cidr), except.as_slice()),
-            _ => (None, [].as_slice()),
-        };
-        cidr.into_iter().chain(except)
+    /// The address blocks that it needs. The kernel has IPv4 addresses as mapped ones, so an IPv6
+    /// network that contains those needs a block for them too, which is no member.
+    pub(crate) fn blocks(&self) -> Vec<Block> {
+        let Self::Block { is_cluster, cidr, except } = self else { return Vec::new() };
+        let mapped = IpAddr::V6(Ipv4Addr::UNSPECIFIED.to_ipv6_mapped());
+        let ipv4 = cidr.contains(&mapped).then(|| IpNet::V4(Ipv4Net::default()));
+        let nets = [*cidr].into_iter().chain(except.iter().copied()).chain(ipv4);
+        nets.map(|net| Block { is_cluster: *is_cluster, net }).collect()
     }
 }

@@ -10,25 +10,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
+use self::admit::Quotas;
 use crate::identity::{Identity, Ids, Labels, shorten};
 use crate::policy::group::{Group, GroupKey};
-use crate::policy::parse::{Policy, parse};
+use crate::policy::parse::{Policy, parse, parse_cluster};
 use crate::policy::state::Tables;
-use crate::policy::{Direction, Enforcement, PolicyDelta, PolicyState};
-use crate::{ObjectName, Problem, Quota};
+use crate::policy::{Block, ClusterNetworkPolicy, Direction, Enforcement, PolicyDelta, PolicyState, Tier};
+use crate::{ObjectName, Problem};
 
 /// The label that every namespace has.
 const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 
-/// The annotation of a Namespace that has policies, which the model may not have been given. Pods
-/// of such a namespace are isolated until they are known. Only the network stream sets it.
+/// The annotation of a Namespace that policies concern, which the model may not have been given.
+/// Pods of such a namespace are isolated while they are not known. Only the network stream sets it.
 pub const HAS_POLICIES: &str = "network.skep.io/has-policies";
 
-/// NetworkPolicies, Pods and Namespaces, and the tables derived from them.
+/// Policies, Pods and Namespaces, and the tables derived from them.
 #[derive(Debug)]
 pub struct PolicyModel {
     tables: Tables,
@@ -41,20 +41,25 @@ pub struct PolicyModel {
     owners: BTreeMap<IpAddr, Vec<ObjectName>>,
     /// Pods of this node by address, from the node's own network.
     attached: BTreeMap<IpAddr, ObjectName>,
+    /// ClusterNetworkPolicies have an empty namespace.
     policies: BTreeMap<ObjectName, PolicyEntry>,
     groups: BTreeMap<GroupKey, Group>,
-    blocks: BTreeMap<IpNet, BlockEntry>,
+    blocks: BTreeMap<Block, BlockEntry>,
     subjects: BTreeMap<u32, Subject>,
     /// Identities whose rows must be compiled again.
     dirty: BTreeMap<u32, Dirty>,
-    peer_quota: Quota,
-    /// Policies that `peer_quota` rejected. `policies` has them without their rules.
+    peer_quota: Quotas,
+    /// Policies that `peer_quota` rejected. In `policies`, their rules have failed closed.
     parked: BTreeMap<ObjectName, Policy>,
-    row_quota: Quota,
+    row_quota: Quotas,
+    /// The namespaces that `row_quota` charges for the rows of each policy.
+    charged: BTreeMap<ObjectName, BTreeSet<String>>,
     /// Policies whose size in `row_quota` is out of date.
     uncounted: BTreeSet<ObjectName>,
     /// Whether all policies and pods are known.
     complete: bool,
+    /// Whether a list is being applied, whose rows are compiled once at its end.
+    is_relisting: bool,
 }
 
 #[derive(Debug, Default)]
@@ -85,8 +90,8 @@ struct IdentityEntry {
 struct PolicyEntry {
     id: u32,
     policy: Policy,
-    /// Whether its rows fit the quota.
-    has_rows: bool,
+    /// The namespaces for whose pods its rows exceed the quota.
+    closed_in: BTreeSet<String>,
 }
 
 #[derive(Debug)]
@@ -126,11 +131,13 @@ impl PolicyModel {
             blocks: BTreeMap::new(),
             subjects: BTreeMap::new(),
             dirty: BTreeMap::new(),
-            peer_quota: Quota::new(admit::NAMESPACE_POLICY_PEERS_MAX, admit::NODE_POLICY_PEERS_MAX),
+            peer_quota: Quotas::of_peers(),
             parked: BTreeMap::new(),
-            row_quota: Quota::new(admit::NAMESPACE_POLICY_ROWS_MAX, admit::NODE_POLICY_ROWS_MAX),
+            row_quota: Quotas::of_rows(),
+            charged: BTreeMap::new(),
             uncounted: BTreeSet::new(),
             complete: false,
+            is_relisting: false,
         }
     }
 
@@ -150,17 +157,11 @@ impl PolicyModel {
         self.pods.get(&name).map(|entry| entry.addresses.clone()).unwrap_or_default()
     }
 
-    /// The policies that select a pod of this node in a direction, as `namespace/name`.
+    /// The NetworkPolicies that isolate a pod of this node in a direction, as `namespace/name`.
     pub fn policies_of(&self, pod: IpAddr, direction: Direction) -> Vec<String> {
         let entry = self.attached.get(&pod).and_then(|name| self.pods.get(name));
         let Some(subject) = entry.and_then(|entry| self.subjects.get(&entry.identity)) else { return Vec::new() };
-        let selects = |name: &&ObjectName| {
-            self.policies.get(name).is_some_and(|entry| match direction {
-                Direction::Ingress => entry.policy.enforced.ingress,
-                Direction::Egress => entry.policy.enforced.egress,
-            })
-        };
-        subject.policies.iter().filter(selects).map(ToString::to_string).collect()
+        self.isolating(subject, direction).map(ToString::to_string).collect()
     }
 
     /// The pod that has an address, on any node.
@@ -213,6 +214,32 @@ impl PolicyModel {
         self.admit(&ObjectName::new(namespace, name), None);
     }
 
+    /// Adds or updates a ClusterNetworkPolicy, whose peers have [no
+    /// nodes](ClusterNetworkPolicy::with_nodes).
+    pub fn upsert_cluster_policy(&mut self, policy: &ClusterNetworkPolicy) {
+        let Some(name) = &policy.metadata.name else { return };
+        let name = ObjectName::new("", name);
+        let parsed = parse_cluster(policy, &name, &mut self.tables.delta.problems);
+        self.admit(&name, parsed);
+    }
+
+    /// Removes a ClusterNetworkPolicy.
+    pub fn remove_cluster_policy(&mut self, name: &str) {
+        self.remove_policy("", name);
+    }
+
+    fn isolating<'a>(&'a self, subject: &'a Subject, direction: Direction) -> impl Iterator<Item = &'a ObjectName> {
+        let isolates = move |policy: &Policy| policy.tier == Tier::NetworkPolicy && policy.enforced.is(direction);
+        subject.policies.iter().filter(move |name| self.policies.get(*name).is_some_and(|it| isolates(&it.policy)))
+    }
+
+    fn selects(&self, policy: &Policy, identity: u32) -> bool {
+        self.identities.get(&identity).is_some_and(|IdentityEntry { key, .. }| {
+            let has = |namespace: &NamespaceEntry| policy.subjects.has_namespace(&key.namespace, &namespace.labels);
+            self.namespaces.get(&key.namespace).is_some_and(has) && policy.subjects.has_pod(&key.labels)
+        })
+    }
+
     fn set_policy(&mut self, name: &ObjectName, policy: Option<Policy>) {
         if self.policies.get(name).map(|held| &held.policy) == policy.as_ref() {
             return;
@@ -255,6 +282,21 @@ impl PolicyModel {
         if entry.labels != labels {
             entry.labels = labels;
             self.update_namespace_groups(name);
+            self.update_namespace_subjects(name);
+        }
+    }
+
+    /// Selects the local pods of a namespace again, because ClusterNetworkPolicies use its labels.
+    fn update_namespace_subjects(&mut self, name: &str) {
+        let identities = self.namespaces.get(name).into_iter().flat_map(|entry| &entry.identities);
+        let subjects: Vec<u32> = identities.copied().filter(|id| self.subjects.contains_key(id)).collect();
+        for id in subjects {
+            let policies = self.policies_for(id);
+            if let Some(subject) = self.subjects.get_mut(&id).filter(|subject| subject.policies != policies) {
+                self.uncounted.extend(subject.policies.symmetric_difference(&policies).cloned());
+                subject.policies = policies;
+                self.dirty.insert(id, Dirty::All);
+            }
         }
     }
 
@@ -271,14 +313,12 @@ impl PolicyModel {
 
     fn link_policy(&mut self, name: &ObjectName, policy: Policy) {
         let id = self.allocate_id(&policy_text(name));
-        for (&subject, entry) in &mut self.subjects {
-            let Some(identity) = self.identities.get(&subject) else { continue };
-            if identity.key.namespace == name.namespace && policy.pods.matches(&identity.key.labels) {
-                entry.policies.insert(name.clone());
-                self.dirty.insert(subject, Dirty::All);
-            }
+        let selected: Vec<u32> = self.subjects.keys().copied().filter(|id| self.selects(&policy, *id)).collect();
+        for subject in selected {
+            self.subjects.entry(subject).or_default().policies.insert(name.clone());
+            self.dirty.insert(subject, Dirty::All);
         }
-        self.policies.insert(name.clone(), PolicyEntry { id, policy, has_rows: true });
+        self.policies.insert(name.clone(), PolicyEntry { id, policy, closed_in: BTreeSet::new() });
     }
 
     fn unlink_policy(&mut self, name: &ObjectName, for_good: bool) {
@@ -318,5 +358,5 @@ fn namespace_text(name: &str) -> String {
 }
 
 fn policy_text(name: &ObjectName) -> String {
-    shorten(format!("policy {name}"))
+    shorten(format!("policy {}", name.to_string().trim_start_matches('/')))
 }

@@ -1,19 +1,25 @@
 //! Decodes NetworkPolicies.
 
+mod cluster;
+
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+pub(crate) use self::cluster::parse_cluster;
 use crate::identity::proto_number;
 use crate::policy::group::{GroupKey, Peer, Scope};
-use crate::policy::{Enforcement, Ports};
+use crate::policy::{Action, Direction, Enforcement, PodGroup, Ports, Tier};
 use crate::selector::Selector;
 use crate::{ObjectName, Problem};
 
-/// A policy.
+/// A policy of either kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Policy {
-    pub(crate) pods: Selector,
+    pub(crate) subjects: PodGroup,
+    pub(crate) tier: Tier,
+    pub(crate) priority: u16,
+    /// The directions that it has an effect on. A NetworkPolicy isolates its pods in them.
     pub(crate) enforced: Enforcement,
     pub(crate) ingress: Vec<PolicyRule>,
     pub(crate) egress: Vec<PolicyRule>,
@@ -22,6 +28,7 @@ pub(crate) struct Policy {
 /// A rule: its peers, and the ports that they may use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PolicyRule {
+    pub(crate) action: Action,
     pub(crate) peers: Vec<Peer>,
     pub(crate) blocks: Vec<Ports>,
     /// Names and protocols of named ports. Pods define their numbers.
@@ -29,6 +36,36 @@ pub(crate) struct PolicyRule {
     /// Peers of the named ports. For egress, these are identities and no wildcards, because each
     /// identity has its own port number.
     pub(crate) named_peers: Vec<Peer>,
+}
+
+impl Policy {
+    /// The same policy with rules that have all failed closed.
+    pub(crate) fn closed(&self) -> Self {
+        let closed = |rules: &[PolicyRule]| rules.iter().map(|rule| PolicyRule::closed(rule.action)).collect();
+        Self { subjects: self.subjects.clone(), ingress: closed(&self.ingress), egress: closed(&self.egress), ..*self }
+    }
+}
+
+impl PolicyRule {
+    /// The substitute for a rule that cannot be applied, as network-policy-api specifies it: an
+    /// Accept rule matches nothing, and the others deny everything.
+    fn closed(action: Action) -> Self {
+        match action {
+            Action::Accept => Self::default(),
+            Action::Pass | Action::Deny => {
+                Self { action: Action::Deny, peers: vec![Peer::Anyone], blocks: vec![Ports::ANY], ..Self::default() }
+            }
+        }
+    }
+
+    fn with_named_peers(self, direction: Direction) -> Self {
+        let named_peers = match direction {
+            _ if self.named.is_empty() => Vec::new(),
+            Direction::Ingress => self.peers.clone(),
+            Direction::Egress => self.peers.iter().filter_map(Peer::by_identity).collect(),
+        };
+        Self { named_peers, ..self }
+    }
 }
 
 /// Collects problems of a policy.
@@ -56,24 +93,20 @@ pub(crate) fn parse(policy: &NetworkPolicy, name: &ObjectName, problems: &mut Ve
             Enforcement { ingress: has("Ingress"), egress: has("Egress") }
         }
     };
-    let mut parsed = Policy { pods, enforced, ingress: Vec::new(), egress: Vec::new() };
+    let subjects = PodGroup { scope: Scope::Own(name.namespace.clone()), pods };
+    let tier = Tier::NetworkPolicy;
+    let mut parsed = Policy { subjects, tier, priority: 0, enforced, ingress: Vec::new(), egress: Vec::new() };
     for (index, rule) in ingress.iter().enumerate().filter(|_| enforced.ingress) {
         let at = format!("spec.ingress[{index}]");
         let peers = peers(rule.from.as_deref(), &format!("{at}.from"), &mut reporter);
-        let mut rule = ports(rule.ports.as_deref(), &at, &mut reporter);
-        rule.named_peers.clone_from(&peers);
-        rule.peers = peers;
-        parsed.ingress.push(rule);
+        let rule = PolicyRule { peers, ..ports(rule.ports.as_deref(), &at, &mut reporter) };
+        parsed.ingress.push(rule.with_named_peers(Direction::Ingress));
     }
     for (index, rule) in egress.iter().enumerate().filter(|_| enforced.egress) {
         let at = format!("spec.egress[{index}]");
         let peers = peers(rule.to.as_deref(), &format!("{at}.to"), &mut reporter);
-        let mut rule = ports(rule.ports.as_deref(), &at, &mut reporter);
-        if !rule.named.is_empty() {
-            rule.named_peers = peers.iter().filter_map(Peer::by_identity).collect();
-        }
-        rule.peers = peers;
-        parsed.egress.push(rule);
+        let rule = PolicyRule { peers, ..ports(rule.ports.as_deref(), &at, &mut reporter) };
+        parsed.egress.push(rule.with_named_peers(Direction::Egress));
     }
     Some(parsed)
 }
@@ -113,7 +146,7 @@ fn peer(peer: &NetworkPolicyPeer, field: &str, reporter: &mut Reporter<'_>) -> O
         }
         except.sort_unstable();
         except.dedup();
-        return Some(Peer::Group(GroupKey::Block { cidr, except }));
+        return Some(Peer::Group(GroupKey::Block { is_cluster: false, cidr, except }));
     }
     let namespaces = selector(peer.namespace_selector.as_ref(), &format!("{field}.namespaceSelector"), reporter)?;
     let pods = selector(peer.pod_selector.as_ref(), &format!("{field}.podSelector"), reporter)?;
@@ -123,17 +156,20 @@ fn peer(peer: &NetworkPolicyPeer, field: &str, reporter: &mut Reporter<'_>) -> O
     }
     let pods = pods.unwrap_or_default();
     Some(match (namespaces, pods.is_empty()) {
-        (Some(namespaces), true) if namespaces.is_empty() => Peer::AnyPod,
-        (Some(namespaces), true) => Peer::Group(GroupKey::Namespaces(namespaces)),
+        (Some(namespaces), _) => Peer::of_pods(namespaces, pods),
         (None, true) => Peer::Group(GroupKey::Namespace(reporter.name.namespace.clone())),
-        (Some(namespaces), false) => Peer::Group(GroupKey::Pods { scope: Scope::Selected(namespaces), pods }),
         (None, false) => Peer::Group(GroupKey::Pods { scope: Scope::Own(reporter.name.namespace.clone()), pods }),
     })
 }
 
-/// The network, without bits after its prefix.
+/// The network, without bits after its prefix. IPv4-mapped IPv6 networks are invalid, as in
+/// Kubernetes' strict validation: in the kernel, they would have the key of an IPv4 network.
+fn parse_net(text: &str) -> Option<IpNet> {
+    text.parse::<IpNet>().ok().map(|net| net.trunc()).filter(|net| net.addr().to_canonical() == net.addr())
+}
+
 fn net(text: &str, field: impl FnOnce() -> String, reporter: &mut Reporter<'_>) -> Option<IpNet> {
-    let parsed = text.parse::<IpNet>().ok().map(|net| net.trunc());
+    let parsed = parse_net(text);
     if parsed.is_none() {
         reporter.add(field(), text);
     }

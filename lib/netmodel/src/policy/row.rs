@@ -1,7 +1,9 @@
 //! Rows of the policy table.
 
+use std::cmp::Reverse;
 use std::fmt;
 
+use ipnet::IpNet;
 use serde::Serialize;
 
 /// Direction of a connection, relative to the selected pod.
@@ -14,7 +16,7 @@ pub enum Direction {
     Egress,
 }
 
-/// The directions in which policies select a pod. In these, only traffic with a row is allowed.
+/// The directions in which policies select a pod. In the others, no row is looked up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct Enforcement {
     /// Connections to the pod.
@@ -49,13 +51,88 @@ pub struct RowKey {
     pub ports: Ports,
 }
 
-/// The rule that allows a row. If there are several, it is the first by name and index.
+/// A tier of policies, from the last to the first that is evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+pub enum Tier {
+    /// Accepts all traffic of a pod that no NetworkPolicy isolates.
+    Default,
+    /// ClusterNetworkPolicies for pods that no NetworkPolicy isolates.
+    Baseline,
+    /// NetworkPolicies.
+    NetworkPolicy,
+    /// ClusterNetworkPolicies that tenants cannot override.
+    Admin,
+}
+
+/// What a rule does with the traffic that it matches.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+pub enum Action {
+    /// Allows it.
+    #[default]
+    Accept,
+    /// Leaves it to the next tier.
+    Pass,
+    /// Drops it.
+    Deny,
+}
+
+/// A rule of a policy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
 pub struct Rule {
-    /// Id of the policy.
+    /// Id of the policy; 0 in [`Tier::Default`].
     pub policy: u32,
+    /// The policy's tier.
+    pub tier: Tier,
+    /// The policy's priority; lower ones come first. 0 for a NetworkPolicy.
+    pub priority: u16,
     /// Index among the policy's rules for the direction.
     pub index: u16,
+    /// The action.
+    pub action: Action,
+}
+
+/// The first rules that match all traffic of a [`RowKey`], among those that have its peer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize)]
+pub struct Row {
+    /// In [`Tier::Admin`].
+    pub admin: Option<Rule>,
+    /// In the other tiers.
+    pub other: Option<Rule>,
+}
+
+/// An address block. It covers the addresses that are in no smaller block of its kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Block {
+    /// Whether it is a peer in ClusterNetworkPolicies. These have their own blocks, so that a
+    /// tenant cannot multiply their rows.
+    pub is_cluster: bool,
+    /// The network.
+    pub net: IpNet,
+}
+
+impl Rule {
+    /// The only rule of [`Tier::Default`].
+    pub const DEFAULT: Self = Self { policy: 0, tier: Tier::Default, priority: 0, index: 0, action: Action::Accept };
+
+    /// The higher one wins. Policies of one priority take turns rule by rule, and Deny wins a tie.
+    fn precedence(self) -> impl Ord {
+        (self.tier, Reverse((self.priority, self.index)), self.action)
+    }
+}
+
+impl Row {
+    /// Adds a rule that matches too.
+    pub(crate) fn add(&mut self, rule: Rule) {
+        let held = if rule.tier == Tier::Admin { &mut self.admin } else { &mut self.other };
+        if held.is_none_or(|held| rule.precedence() > held.precedence()) {
+            *held = Some(rule);
+        }
+    }
+
+    /// The rules that it has.
+    pub(crate) fn rules(self) -> impl Iterator<Item = Rule> {
+        self.admin.into_iter().chain(self.other)
+    }
 }
 
 impl Ports {
@@ -99,6 +176,12 @@ impl Ports {
 impl Enforcement {
     /// Both directions.
     pub const BOTH: Self = Self { ingress: true, egress: true };
+
+    /// The directions of either.
+    #[must_use]
+    pub const fn or(self, other: Self) -> Self {
+        Self { ingress: self.ingress || other.ingress, egress: self.egress || other.egress }
+    }
 
     /// Whether a policy selects any direction.
     pub const fn any(self) -> bool {

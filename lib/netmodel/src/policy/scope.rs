@@ -1,4 +1,4 @@
-//! The pods that a NetworkPolicy concerns. A node needs a policy only if it selects one of the
+//! The pods that a policy concerns. A node needs a policy only if it selects one of the
 //! node's pods, and a pod of another node only if it is a peer in such a policy.
 
 use std::collections::BTreeSet;
@@ -7,14 +7,16 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 
 use crate::ObjectName;
 use crate::identity::Labels;
+use crate::policy::ClusterNetworkPolicy;
 use crate::policy::group::{GroupKey, Peer, Scope};
-use crate::policy::parse::parse;
+use crate::policy::parse::{Policy, parse, parse_cluster};
 use crate::selector::Selector;
 
-/// The subjects and the peers of a NetworkPolicy.
+/// The subjects and the peers of a policy.
 #[derive(Clone, Debug)]
 pub struct PolicyScope {
-    subjects: Selector,
+    /// The pods that it selects.
+    pub subjects: PodGroup,
     /// The pods whose identities its rules need. Rules for any address, and address blocks, need
     /// none.
     pub peers: BTreeSet<PodGroup>,
@@ -23,14 +25,22 @@ pub struct PolicyScope {
 /// The pods with some labels in some namespaces.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PodGroup {
-    scope: Scope,
-    pods: Selector,
+    pub(crate) scope: Scope,
+    pub(crate) pods: Selector,
 }
 
 impl PolicyScope {
     /// `None` if the policy's pod selector is invalid. Nodes ignore such a policy.
     pub fn of(policy: &NetworkPolicy, name: &ObjectName) -> Option<Self> {
-        let policy = parse(policy, name, &mut Vec::new())?;
+        parse(policy, name, &mut Vec::new()).map(Self::new)
+    }
+
+    /// `None` if the policy's tier or subject is invalid. Nodes ignore such a policy.
+    pub fn of_cluster(policy: &ClusterNetworkPolicy, name: &ObjectName) -> Option<Self> {
+        parse_cluster(policy, name, &mut Vec::new()).map(Self::new)
+    }
+
+    fn new(policy: Policy) -> Self {
         let rules = policy.ingress.iter().chain(&policy.egress);
         let peers = rules.flat_map(|rule| rule.peers.iter().chain(&rule.named_peers));
         let group = |peer: &Peer| match peer.by_identity()? {
@@ -38,12 +48,7 @@ impl PolicyScope {
             _ => None,
         };
         let peers = peers.filter(|peer| **peer != Peer::Anyone).filter_map(group).collect();
-        Some(Self { subjects: policy.pods, peers })
-    }
-
-    /// Whether the policy selects a pod of its namespace with these labels.
-    pub fn selects(&self, labels: &Labels) -> bool {
-        self.subjects.matches(labels)
+        Self { subjects: policy.subjects, peers }
     }
 }
 

@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, btree_map};
 use std::net::IpAddr;
 
-use ipnet::IpNet;
 use serde::Serialize;
 
 use crate::Problem;
-use crate::policy::{Enforcement, RowKey, Rule};
+use crate::policy::{Block, Enforcement, Row, RowKey};
 
 /// Ids of a pod's address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -23,12 +22,14 @@ pub struct PeerIds {
 pub struct PolicyState {
     /// Texts of ids, for `skep net` and for a later daemon.
     pub names: BTreeMap<u32, String>,
-    /// Allowed traffic of the pods of this node.
-    pub rows: BTreeMap<RowKey, Rule>,
+    /// Rules for the pods of this node.
+    pub rows: BTreeMap<RowKey, Row>,
     /// Pods of the cluster.
     pub peers: BTreeMap<IpAddr, PeerIds>,
     /// Address blocks of policies.
-    pub blocks: BTreeMap<IpNet, u32>,
+    pub blocks: BTreeMap<Block, u32>,
+    /// Domain names and wildcards of policies.
+    pub domains: BTreeMap<String, u32>,
     /// Pods of this node.
     pub endpoints: BTreeMap<IpAddr, Enforcement>,
 }
@@ -38,12 +39,14 @@ pub struct PolicyState {
 pub struct PolicyDelta {
     /// Texts of ids.
     pub names: BTreeMap<u32, Option<String>>,
-    /// Allowed traffic.
-    pub rows: BTreeMap<RowKey, Option<Rule>>,
+    /// Rules.
+    pub rows: BTreeMap<RowKey, Option<Row>>,
     /// Pods of the cluster.
     pub peers: BTreeMap<IpAddr, Option<PeerIds>>,
     /// Address blocks.
-    pub blocks: BTreeMap<IpNet, Option<u32>>,
+    pub blocks: BTreeMap<Block, Option<u32>>,
+    /// Domain names and wildcards.
+    pub domains: BTreeMap<String, Option<u32>>,
     /// Pods of this node.
     pub endpoints: BTreeMap<IpAddr, Option<Enforcement>>,
     /// Fields that are invalid or exceed a limit.
@@ -53,7 +56,12 @@ pub struct PolicyDelta {
 impl PolicyDelta {
     /// Number of entries to write or delete.
     pub fn len(&self) -> usize {
-        self.names.len() + self.rows.len() + self.peers.len() + self.blocks.len() + self.endpoints.len()
+        self.names.len()
+            + self.rows.len()
+            + self.peers.len()
+            + self.blocks.len()
+            + self.domains.len()
+            + self.endpoints.len()
     }
 
     /// Whether nothing changed.
@@ -74,16 +82,20 @@ impl Tables {
         set(&mut self.state.names, &mut self.delta.names, id, text);
     }
 
-    pub(crate) fn set_row(&mut self, key: RowKey, rule: Option<Rule>) {
-        set(&mut self.state.rows, &mut self.delta.rows, key, rule);
+    pub(crate) fn set_row(&mut self, key: RowKey, row: Option<Row>) {
+        set(&mut self.state.rows, &mut self.delta.rows, key, row);
     }
 
     pub(crate) fn set_peer(&mut self, address: IpAddr, ids: Option<PeerIds>) {
         set(&mut self.state.peers, &mut self.delta.peers, address, ids);
     }
 
-    pub(crate) fn set_block(&mut self, net: IpNet, id: Option<u32>) {
-        set(&mut self.state.blocks, &mut self.delta.blocks, net, id);
+    pub(crate) fn set_block(&mut self, block: Block, id: Option<u32>) {
+        set(&mut self.state.blocks, &mut self.delta.blocks, block, id);
+    }
+
+    pub(crate) fn set_domain(&mut self, pattern: &str, id: Option<u32>) {
+        set(&mut self.state.domains, &mut self.delta.domains, pattern.to_owned(), id);
     }
 
     pub(crate) fn set_endpoint(&mut self, address: IpAddr, enforced: Option<Enforcement>) {

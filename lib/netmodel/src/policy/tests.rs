@@ -1,5 +1,7 @@
 //! The compiled rows give the same verdicts as the reference, in any order of events.
 
+mod cluster;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -24,15 +26,21 @@ fn verdict(state: &PolicyState, from: IpAddr, to: IpAddr, proto: u8, port: u16) 
         if let Some(ids) = state.peers.get(&other) {
             peers.extend([ANY_POD, ids.namespace, ids.identity]);
         }
-        let holds = state.blocks.iter().filter(|(net, _)| net.contains(&other));
-        peers.extend(holds.max_by_key(|(net, _)| net.prefix_len()).map(|(_, id)| *id));
-        let mut rows = state.rows.keys();
-        rows.any(|row| {
-            row.subject == subject
-                && row.direction == direction
-                && peers.contains(&row.peer)
-                && row.ports.contains(proto, port)
-        })
+        for is_cluster in [false, true] {
+            let holds = state.blocks.iter().filter(|(it, _)| it.is_cluster == is_cluster && it.net.contains(&other));
+            peers.extend(holds.max_by_key(|(block, _)| block.net.prefix_len()).map(|(_, id)| *id));
+        }
+        let mut first = Row::default();
+        for peer in peers {
+            let own = state
+                .rows
+                .iter()
+                .filter(|(key, _)| (key.subject, key.direction, key.peer) == (subject, direction, peer));
+            let narrowest = own.filter(|(key, _)| key.ports.contains(proto, port)).max_by_key(|(key, _)| key.ports);
+            narrowest.into_iter().flat_map(|(_, row)| row.rules()).for_each(|rule| first.add(rule));
+        }
+        let decider = first.admin.filter(|rule| rule.action != Action::Pass).or(first.other);
+        decider.is_some_and(|rule| rule.action != Action::Deny)
     };
     from == to || (one(from, to, Direction::Egress) && one(to, from, Direction::Ingress))
 }
@@ -119,6 +127,8 @@ enum Event {
     NoPod(u8),
     Policy(Box<NetworkPolicy>),
     NoPolicy(&'static str, u8),
+    ClusterPolicy(Box<ClusterNetworkPolicy>),
+    NoClusterPolicy(u8),
 }
 
 fn event() -> impl Strategy<Value = Event> {
@@ -131,6 +141,8 @@ fn event() -> impl Strategy<Value = Event> {
         1 => (0u8..8).prop_map(Event::NoPod),
         4 => policy().prop_map(|policy| Event::Policy(Box::new(policy))),
         1 => (name, 0u8..5).prop_map(|(name, number)| Event::NoPolicy(name, number)),
+        4 => cluster::policy().prop_map(|policy| Event::ClusterPolicy(Box::new(policy))),
+        1 => (0u8..5).prop_map(Event::NoClusterPolicy),
     ]
 }
 
@@ -140,6 +152,7 @@ struct Both {
     namespaces: BTreeMap<String, Namespace>,
     pods: BTreeMap<u8, Pod>,
     policies: BTreeMap<(String, String), NetworkPolicy>,
+    cluster_policies: BTreeMap<String, ClusterNetworkPolicy>,
     /// The tables that follow from the changes alone.
     followed: PolicyState,
 }
@@ -151,6 +164,7 @@ impl Both {
             namespaces: BTreeMap::new(),
             pods: BTreeMap::new(),
             policies: BTreeMap::new(),
+            cluster_policies: BTreeMap::new(),
             followed: PolicyState::default(),
         };
         both.model.set_complete();
@@ -191,6 +205,14 @@ impl Both {
                 self.model.remove_policy(namespace, &name);
                 self.policies.remove(&(namespace.to_owned(), name));
             }
+            Event::ClusterPolicy(policy) => {
+                self.model.upsert_cluster_policy(&policy);
+                self.cluster_policies.insert(policy.metadata.name.clone().unwrap(), *policy);
+            }
+            Event::NoClusterPolicy(number) => {
+                self.model.remove_cluster_policy(&format!("c{number}"));
+                self.cluster_policies.remove(&format!("c{number}"));
+            }
         }
         let delta = self.model.take_delta();
         assert_eq!(delta.problems, []);
@@ -206,6 +228,7 @@ impl Both {
             namespaces: self.namespaces.values().cloned().collect(),
             pods: self.pods.values().cloned().collect(),
             policies: self.policies.values().cloned().collect(),
+            cluster_policies: self.cluster_policies.values().cloned().collect(),
         }
     }
 
@@ -259,6 +282,7 @@ proptest! {
         }
         (0..8).for_each(|number| both.take(Event::NoPod(number)));
         ["x", "y", "w"].into_iter().for_each(|name| (0..5).for_each(|number| both.take(Event::NoPolicy(name, number))));
+        (0..5).for_each(|number| both.take(Event::NoClusterPolicy(number)));
         let state = both.model.state();
         prop_assert!(state.rows.is_empty() && state.peers.is_empty() && state.blocks.is_empty());
         prop_assert_eq!((state.endpoints.len(), state.names.len()), (0, 3), "the namespaces stay");
@@ -347,6 +371,11 @@ fn with_pod() -> PolicyModel {
     model
 }
 
+/// The number of rows that come from policies.
+fn rules_len(model: &PolicyModel) -> usize {
+    model.state().rows.values().filter(|row| row.rules().any(|rule| rule != Rule::DEFAULT)).count()
+}
+
 fn refused(model: &mut PolicyModel) -> Vec<String> {
     model.take_delta().problems.into_iter().map(|problem| problem.object.name).collect()
 }
@@ -372,7 +401,7 @@ fn a_policy_with_too_many_rows_isolates_and_allows_nothing_until_there_is_room()
     let allows = |model: &PolicyModel| verdict(model.state(), host(0).into(), address(1), 6, 1);
     model.upsert_policy(&allowing("large", hosts(512), most / 512 + 1));
     assert_eq!(refused(&mut model), ["large"]);
-    assert!(!allows(&model) && model.state().rows.is_empty());
+    assert!(!allows(&model) && rules_len(&model) == 0);
     // Equal peers count like different ones, and keep this test fast.
     model.upsert_policy(&allowing("large", hosts(1).flat_map(|peer| vec![peer; 512]), most / 512));
     assert!(refused(&mut model).is_empty() && allows(&model));
@@ -380,7 +409,7 @@ fn a_policy_with_too_many_rows_isolates_and_allows_nothing_until_there_is_room()
     model.upsert_pod(&pod(2, "x", "b", 80));
     model.attach(address(2), "x", "p2");
     assert_eq!(refused(&mut model), ["large"]);
-    assert!(!allows(&model) && model.state().rows.is_empty());
+    assert!(!allows(&model) && rules_len(&model) == 0);
     model.detach(address(2));
     assert!(allows(&model));
 }

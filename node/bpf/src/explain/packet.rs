@@ -214,10 +214,8 @@ impl Explainer<'_> {
         let mut entries = Vec::new();
         match reason {
             Metric::DropEgressPolicy | Metric::DropIngressPolicy => {
-                let is_ingress = reason == Metric::DropIngressPolicy;
-                let pod = if is_ingress { seen.destination } else { seen.source };
                 self.judge(seen, program == "pod_ingress", steps)?;
-                outcome.policies = self.policies(pod.ip(), is_ingress)?;
+                outcome.policies = self.denying(seen, reason == Metric::DropIngressPolicy)?;
             }
             _ => {
                 let held = self.service_entry(seen.destination, seen.proto, program == "pod_egress");

@@ -1,10 +1,10 @@
 //! Explains policy verdicts.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use skep_abi::{
-    Be16, BlockPrefix, EP_EGRESS, EP_INGRESS, Ip, NAME_POLICY, NODE_OWN, PEER_ANY_POD, PEER_ANYONE, POLICY,
-    POLICY_ALLOW, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS, PolicyKey, PolicyPrefix, PolicyRow,
+    ACTION_PASS, EP_EGRESS, EP_INGRESS, NAME_POLICY, NODE_OWN, POLICY, POLICY_EGRESS, POLICY_INGRESS, PolicyRow,
+    PolicyRule, TIER_NETWORK_POLICY,
 };
 
 use super::frame::Ends;
@@ -20,80 +20,62 @@ impl Explainer<'_> {
         let is_nodes = from_stack && self.kernel.maps.node_addresses.get(&from.into())? == Some(NODE_OWN);
         let egress = flags(from)? & EP_EGRESS != 0;
         let ingress = flags(to)? & EP_INGRESS != 0 && !is_nodes;
-        if egress && !self.judge_direction([from, to], POLICY_EGRESS, ends, steps)? {
+        if egress && !self.judge_direction(from, POLICY_EGRESS, ends, steps)? {
             return Ok(());
         }
         if ingress {
-            self.judge_direction([to, from], POLICY_INGRESS, ends, steps)?;
+            self.judge_direction(to, POLICY_INGRESS, ends, steps)?;
         }
         Ok(())
     }
 
-    /// The rows for traffic between a pod and its peer. Returns whether they allow it.
-    fn judge_direction(
-        &self,
-        [own, peer]: [IpAddr; 2],
-        direction: u8,
-        ends: &Ends,
-        steps: &mut Vec<Step>,
-    ) -> Result<bool, Error> {
+    /// Adds the step for the policies of the pod `own`. Returns whether they allow the packet.
+    fn judge_direction(&self, own: IpAddr, direction: u8, ends: &Ends, steps: &mut Vec<Step>) -> Result<bool, Error> {
         let is_ingress = direction == POLICY_INGRESS;
-        let rows = self.rows(&own.into(), &peer.into(), direction, ends.proto, ends.destination)?;
-        let denied = rows.iter().find(|(_, row)| row.verdict != POLICY_ALLOW);
-        let deciding = denied.or(rows.first());
-        let allowed = denied.is_none() && deciding.is_some();
-        let name = if is_ingress { "ingress" } else { "egress" };
-        let decision = match deciding {
-            Some((_, row)) => {
-                let policy = self.name(NAME_POLICY, row.policy);
-                let rule = format!("{} {name}[{}]", policy.trim_start_matches("policy "), row.index);
-                format!("{} by {rule}", if allowed { "allowed" } else { "denied" })
+        let rows = self.kernel.matching_rows(ends.source.ip(), ends.destination, ends.proto, direction)?;
+        let first = rows.iter().map(|(_, row)| *row).fold(PolicyRow::default(), PolicyRow::merge);
+        let (decider, text) = (first.decider(), |rule| self.kernel.rule_text(rule, direction));
+        let mut decision = match decider {
+            _ if decider == PolicyRule::default() => {
+                format!("no rule allows it; selected by {}", or_unknown(&self.policies(own, is_ingress)?))
             }
-            None => format!("no rule allows it; selected by {}", or_unknown(&self.policies(own, is_ingress)?)),
+            _ if decider.policy == 0 => "allowed by default".to_owned(),
+            _ if decider.action() == ACTION_PASS => format!("passed by {}; allowed by default", text(decider)?),
+            _ => format!("{} by {}", if first.allows() { "allowed" } else { "denied" }, text(decider)?),
         };
-        let entries = deciding.into_iter().map(|(key, row)| super::entry(POLICY.name, key, row)).collect();
+        let passed = (first.admin.action() == ACTION_PASS).then_some(first.admin);
+        if let Some(rule) = passed {
+            decision = format!("passed by {}; {decision}", text(rule)?);
+        }
+        let has = |row: &PolicyRow, rule: PolicyRule| rule.policy != 0 && (row.admin == rule || row.other == rule);
+        let used = rows.iter().filter(|(_, row)| passed.into_iter().chain([decider]).any(|rule| has(row, rule)));
+        let entries = used.map(|(key, row)| super::entry(POLICY.name, key, row)).collect();
+        let name = if is_ingress { "ingress" } else { "egress" };
         steps.push(super::step(&format!("{name} policy of {}", self.pod_name(own)), &decision, entries));
-        Ok(allowed)
+        Ok(first.allows())
     }
 
-    /// Matching rows for each peer id, as [`skep_logic::allows`] looks them up.
-    fn rows(
-        &self,
-        own: &Ip,
-        peer: &Ip,
-        direction: u8,
-        proto: u8,
-        to: SocketAddr,
-    ) -> Result<Vec<(PolicyPrefix, PolicyRow)>, Error> {
-        let maps = &self.kernel.maps;
-        let subject = maps.identities.get(own)?.unwrap_or_default().identity;
-        let ids = maps.identities.get(peer)?.unwrap_or_default();
-        let block = maps.blocks.get(&BlockPrefix { bits: 128, addr: peer.0 })?.unwrap_or(0);
-        let mut names = vec![PEER_ANYONE];
-        if ids.identity != 0 {
-            names.push(PEER_ANY_POD);
+    /// The rule that denies a packet, or else the NetworkPolicies that isolate its pod.
+    pub(super) fn denying(&self, ends: &Ends, is_ingress: bool) -> Result<Vec<String>, Error> {
+        match self.kernel.denying_rule(ends.source.ip(), ends.destination, ends.proto, is_ingress)? {
+            Some(rule) => Ok(vec![rule]),
+            None => self.policies(if is_ingress { ends.destination } else { ends.source }.ip(), is_ingress),
         }
-        names.extend([ids.namespace, ids.identity, block].into_iter().filter(|&id| id != 0));
-        let mut rows = Vec::new();
-        for peer in names {
-            let key = PolicyKey { subject, peer, direction, proto, port: Be16::new(to.port()) };
-            let key = PolicyPrefix { bits: POLICY_BITS, key };
-            rows.extend(maps.policy.get(&key)?.map(|row| (key, row)));
-        }
-        Ok(rows)
     }
 
-    /// Names of the policies that select a pod. Without a daemon, those without any rule are not
-    /// known.
-    pub(super) fn policies(&self, pod: IpAddr, ingress: bool) -> Result<Vec<String>, Error> {
+    /// Names of the NetworkPolicies that select a pod. Without a daemon, those without any rule are
+    /// not known.
+    fn policies(&self, pod: IpAddr, ingress: bool) -> Result<Vec<String>, Error> {
         if let Some(policies) = &self.around.policies {
             return Ok(policies(pod, ingress));
         }
-        let subject = self.kernel.maps.identities.get(&pod.into())?.unwrap_or_default().identity;
+        let (maps, version) = (&self.kernel.maps, self.kernel.maps.version()?);
+        let subject = maps.identities.get_at(&pod.into(), version)?.identity;
         let direction = if ingress { POLICY_INGRESS } else { POLICY_EGRESS };
-        let rows = self.kernel.maps.policy.dump()?.into_iter();
+        let rows = maps.policy.dump_at(version)?.filter(|(_, row)| row.other.tier() == TIER_NETWORK_POLICY);
         let own = rows.filter(|(prefix, _)| prefix.key.subject == subject && prefix.key.direction == direction);
-        let names = own.map(|(_, row)| self.name(NAME_POLICY, row.policy).trim_start_matches("policy ").to_owned());
+        let names =
+            own.map(|(_, row)| self.name(NAME_POLICY, row.other.policy).trim_start_matches("policy ").to_owned());
         let mut names: Vec<String> = names.collect();
         names.sort_unstable();
         names.dedup();

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt as _;
 use skep_bpf::Datapath;
-use skep_netmodel::{Direction, ObjectName, PolicyDelta, PolicyModel, Problem};
+use skep_netmodel::{ClusterNetworkPolicy, Direction, ObjectName, PolicyDelta, PolicyModel, Problem};
 use skep_netstream::Item;
 use skep_observe::{Difference, Inspector, Verify};
 use tokio_util::sync::CancellationToken;
@@ -38,6 +38,7 @@ struct State {
     pods: Listing<Arc<Pod>>,
     namespaces: Listing<Arc<Namespace>>,
     policies: Listing<Arc<NetworkPolicy>>,
+    cluster_policies: Listing<Arc<ClusterNetworkPolicy>>,
     /// Whether the kernel matches the model, except for pending changes.
     synced: bool,
 }
@@ -80,7 +81,9 @@ impl PolicyTables {
             return Ok(());
         }
         let own = delta.endpoints.get(&address).map(|enforced| (address, *enforced));
-        let delta = PolicyDelta { endpoints: own.into_iter().collect(), ..PolicyDelta::default() };
+        // The kernel may still have the identity of an earlier pod at this address.
+        let (endpoints, peers) = (own.into_iter().collect(), [(address, None)].into());
+        let delta = PolicyDelta { endpoints, peers, ..PolicyDelta::default() };
         self.datapath.apply_policy(&delta, state.model.state())?;
         Ok(())
     }
@@ -137,9 +140,21 @@ impl State {
     fn new(former: Vec<(u32, String)>, server: Option<Arc<Pod>>, attached: BTreeMap<IpAddr, ObjectName>) -> Self {
         let mut model = PolicyModel::new(former);
         attached.iter().for_each(|(address, pod)| model.attach(*address, &pod.namespace, &pod.name));
-        let (pods, namespaces, policies) = (Listing::new(), Listing::new(), Listing::new());
+        let (pods, namespaces, policies, cluster_policies) =
+            (Listing::new(), Listing::new(), Listing::new(), Listing::new());
         let (discarded, problems) = Default::default();
-        Self { model, server, attached, discarded, problems, pods, namespaces, policies, synced: false }
+        Self {
+            model,
+            server,
+            attached,
+            discarded,
+            problems,
+            pods,
+            namespaces,
+            policies,
+            cluster_policies,
+            synced: false,
+        }
     }
 
     /// After a panic, the model may be half updated. It is replaced by one like a new daemon's.
@@ -188,12 +203,23 @@ impl State {
                 }
                 None => {}
             },
+            Item::ClusterPolicy(event) => match self.cluster_policies.update(event) {
+                Some(Update::Apply(policy)) => model.upsert_cluster_policy(&quarantine.suspect(policy)),
+                Some(Update::Delete(policy)) => model.remove_cluster_policy(&policy.name_any()),
+                Some(Update::Replace(all)) => {
+                    model.replace_cluster_policies(all.into_iter().map(|one| quarantine.suspect(one)));
+                }
+                None => {}
+            },
             _ => {}
         }
     }
 
     fn is_complete(&self) -> bool {
-        self.pods.is_complete() && self.namespaces.is_complete() && self.policies.is_complete()
+        self.pods.is_complete()
+            && self.namespaces.is_complete()
+            && self.policies.is_complete()
+            && self.cluster_policies.is_complete()
     }
 
     fn write(&mut self, datapath: &Datapath) -> Result<usize> {

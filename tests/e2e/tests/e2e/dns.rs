@@ -14,7 +14,7 @@ use crate::services::{over_udp, wait_for_answer};
 const LIBRARIES: [&str; 2] = ["lookup-glibc", "lookup-musl"];
 
 /// A pod that can resolve names, with further fields of its spec.
-fn client(name: &str, more: &serde_json::Value) -> String {
+pub(crate) fn client(name: &str, more: &serde_json::Value) -> String {
     let container = json!({
         "name": "main", "image": "skep-resolvers:1", "command": ["sleep", "100000"],
         "readinessProbe": {"exec": {"command": ["true"]}, "periodSeconds": 1},

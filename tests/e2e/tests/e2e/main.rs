@@ -13,6 +13,7 @@ mod certificates;
 mod clients;
 mod clock;
 mod clouds;
+mod cluster_policy;
 mod custom;
 mod dashboard;
 mod devices;

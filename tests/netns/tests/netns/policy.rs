@@ -1,11 +1,14 @@
-//! NetworkPolicy with three namespaces of three pods, a client outside, two ports, TCP and UDP. All
+//! Policies with three namespaces of three pods, a client outside, two ports, TCP and UDP. All
 //! pairs connect with each other, and the results must match the reference.
 
 mod cases;
+mod domains;
 mod explained;
 mod flows;
 mod hits;
 mod older;
+mod random;
+mod tiers;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
@@ -14,8 +17,8 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use serde_json::{Value, json};
 use skep_abi::Metric;
-use skep_netmodel::PolicyModel;
 use skep_netmodel::reference::{Cluster, Party, Target, allowed};
+use skep_netmodel::{ClusterNetworkPolicy, PolicyModel};
 use skep_netns::{CLIENT, NODE, Server, Try, World, counter, try_all};
 
 pub(crate) use self::older::{rises, set_policy};
@@ -94,6 +97,14 @@ impl Stage {
         self.cluster.policies.push(object);
     }
 
+    fn set_cluster_policy(&mut self, name: &str, spec: &Value) {
+        let object: ClusterNetworkPolicy =
+            serde_json::from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap();
+        self.model.upsert_cluster_policy(&object);
+        self.cluster.cluster_policies.retain(|one| one.metadata.name.as_deref() != Some(name));
+        self.cluster.cluster_policies.push(object);
+    }
+
     fn remove_policy(&mut self, namespace: &str, name: &str) {
         self.model.remove_policy(namespace, name);
         self.forget(namespace, name);
@@ -102,6 +113,9 @@ impl Stage {
     fn clear(&mut self) {
         for policy in std::mem::take(&mut self.cluster.policies) {
             self.model.remove_policy(&policy.metadata.namespace.unwrap(), &policy.metadata.name.unwrap());
+        }
+        for policy in std::mem::take(&mut self.cluster.cluster_policies) {
+            self.model.remove_cluster_policy(&policy.metadata.name.unwrap());
         }
     }
 

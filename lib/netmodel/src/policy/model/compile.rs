@@ -5,8 +5,8 @@ use std::ops::Bound;
 
 use super::{Dirty, PolicyModel, Subject};
 use crate::policy::group::Peer;
-use crate::policy::parse::PolicyRule;
-use crate::policy::{Direction, Enforcement, Ports, RowKey, Rule};
+use crate::policy::parse::{Policy, PolicyRule};
+use crate::policy::{Direction, Enforcement, Ports, Row, RowKey, Rule, Tier};
 use crate::{ANY_POD, ANYONE, ObjectName};
 
 /// Each changed peer costs a pass over all rules. With more of them, one full pass is cheaper.
@@ -15,6 +15,9 @@ const SINGLE_PEERS: usize = 16;
 impl PolicyModel {
     /// Updates the rows of every changed identity.
     pub(super) fn compile(&mut self) {
+        if self.is_relisting {
+            return;
+        }
         self.admit_rows();
         for (subject, dirty) in std::mem::take(&mut self.dirty) {
             match dirty {
@@ -43,8 +46,8 @@ impl PolicyModel {
                 self.tables.set_row(key, None);
             }
         }
-        for (key, rule) in wanted {
-            self.tables.set_row(key, Some(rule));
+        for (key, row) in wanted {
+            self.tables.set_row(key, Some(row));
         }
     }
 
@@ -56,30 +59,36 @@ impl PolicyModel {
         self.tables.state.rows.range(range).map(|(key, _)| *key).collect()
     }
 
-    fn wanted(&self, subject: u32, only: Option<u32>) -> BTreeMap<RowKey, Rule> {
-        let mut rows = BTreeMap::new();
-        let (Some(held), Some(identity)) = (self.subjects.get(&subject), self.identities.get(&subject)) else {
+    fn wanted(&self, subject: u32, only: Option<u32>) -> BTreeMap<RowKey, Row> {
+        let mut rows = BTreeMap::<RowKey, Row>::new();
+        let Some((held, identity)) = self.subjects.get(&subject).zip(self.identities.get(&subject)) else {
             return rows;
         };
-        for name in &held.policies {
-            let Some(entry) = self.policies.get(name).filter(|entry| entry.has_rows) else { continue };
-            let directions = [(Direction::Ingress, &entry.policy.ingress), (Direction::Egress, &entry.policy.egress)];
-            for (direction, rules) in directions {
-                for (index, rule) in rules.iter().enumerate() {
-                    let reason = Rule { policy: entry.id, index: u16::try_from(index).unwrap_or(u16::MAX) };
-                    let mut add = |peer: u32, ports: Ports| {
-                        rows.entry(RowKey { subject, direction, peer, ports }).or_insert(reason);
-                    };
+        for direction in [Direction::Ingress, Direction::Egress] {
+            let mut add =
+                |peer, ports, rule| rows.entry(RowKey { subject, direction, peer, ports }).or_default().add(rule);
+            let is_isolated = self.isolating(held, direction).next().is_some();
+            // Also without any policy: the endpoint's flags are set before its rows are committed.
+            if !is_isolated && only.is_none() {
+                add(ANYONE, Ports::ANY, Rule::DEFAULT);
+            }
+            let entries = held.policies.iter().filter_map(|name| self.policies.get(name));
+            for entry in entries.filter(|entry| !is_isolated || entry.policy.tier != Tier::Baseline) {
+                let closed = entry.closed_in.contains(&identity.key.namespace).then(|| entry.policy.closed());
+                let Policy { tier, priority, ingress, egress, .. } = closed.as_ref().unwrap_or(&entry.policy);
+                for (index, rule) in if direction == Direction::Ingress { ingress } else { egress }.iter().enumerate() {
+                    let index = u16::try_from(index).unwrap_or(u16::MAX);
+                    let own = Rule { policy: entry.id, tier: *tier, priority: *priority, index, action: rule.action };
                     if !rule.blocks.is_empty() {
                         self.each_peer(&rule.peers, only, |peer| {
-                            rule.blocks.iter().for_each(|&ports| add(peer, ports));
+                            rule.blocks.iter().for_each(|&ports| add(peer, ports, own));
                         });
                     }
-                    self.each_named(rule, direction, subject, only, &mut add);
+                    self.each_named(rule, direction, subject, only, |peer, ports| add(peer, ports, own));
                 }
             }
-            debug_assert_eq!(name.namespace, identity.key.namespace, "a policy selects pods of its own namespace");
         }
+        inherit(&mut rows);
         rows
     }
 
@@ -135,17 +144,31 @@ impl PolicyModel {
     fn enforcement_of(&self, subject: &Subject) -> Enforcement {
         let each =
             subject.policies.iter().filter_map(|name| self.policies.get(name)).map(|entry| entry.policy.enforced);
-        each.fold(Enforcement::default(), |all, one| Enforcement {
-            ingress: all.ingress || one.ingress,
-            egress: all.egress || one.egress,
-        })
+        each.fold(Enforcement::default(), Enforcement::or)
     }
 
     /// The policies that select an identity.
     pub(super) fn policies_for(&self, identity: u32) -> BTreeSet<ObjectName> {
         let Some(entry) = self.identities.get(&identity) else { return BTreeSet::new() };
-        let first = ObjectName::new(&entry.key.namespace, "");
-        let own = self.policies.range(first..).take_while(|(name, _)| name.namespace == entry.key.namespace);
-        own.filter(|(_, held)| held.policy.pods.matches(&entry.key.labels)).map(|(name, _)| name.clone()).collect()
+        let candidates = ["", &entry.key.namespace].into_iter().flat_map(|namespace| {
+            let all = self.policies.range(ObjectName::new(namespace, "")..);
+            all.take_while(move |(name, _)| name.namespace == namespace)
+        });
+        candidates.filter(|(_, held)| self.selects(&held.policy, identity)).map(|(name, _)| name.clone()).collect()
+    }
+}
+
+/// Adds to each row the rules of the rows with the same peer whose ports contain its own, because
+/// the kernel finds only the narrowest. Those sort before it.
+fn inherit(rows: &mut BTreeMap<RowKey, Row>) {
+    let mut wider: Vec<(RowKey, Row)> = Vec::new();
+    for (key, row) in rows {
+        let contains = |wide: &RowKey| {
+            (wide.direction, wide.peer) == (key.direction, key.peer)
+                && wide.ports.contains(key.ports.proto, key.ports.port)
+        };
+        while wider.pop_if(|(wide, _)| !contains(wide)).is_some() {}
+        wider.last().into_iter().flat_map(|(_, wide)| wide.rules()).for_each(|rule| row.add(rule));
+        wider.push((*key, *row));
     }
 }

@@ -6,13 +6,19 @@ use ipnet::IpNet;
 
 use super::{BlockEntry, Dirty, PolicyModel};
 use crate::ObjectName;
+use crate::identity::shorten;
+use crate::policy::Block;
 use crate::policy::group::{Group, GroupKey};
 
 impl PolicyModel {
     /// Adds a policy's use of a group.
     pub(super) fn reference_group(&mut self, key: &GroupKey, policy: &ObjectName) {
         if !self.groups.contains_key(key) {
-            key.blocks().for_each(|net| self.reference_block(net));
+            key.blocks().into_iter().for_each(|block| self.reference_block(block));
+            if let GroupKey::Domain(pattern) = key {
+                let id = self.allocate_id(&domain_text(pattern));
+                self.tables.set_domain(pattern, Some(id));
+            }
             let members = self.members_of(key);
             self.groups.insert(key.clone(), Group { members, ..Group::default() });
         }
@@ -32,7 +38,13 @@ impl PolicyModel {
         }
         if group.users.is_empty() {
             self.groups.remove(key);
-            key.blocks().for_each(|net| self.release_block(net));
+            key.blocks().into_iter().for_each(|block| self.release_block(block));
+            if let GroupKey::Domain(pattern) = key
+                && let Some(&id) = self.tables.state.domains.get(pattern)
+            {
+                self.tables.set_domain(pattern, None);
+                self.release_id(id, &domain_text(pattern));
+            }
         }
     }
 
@@ -81,7 +93,7 @@ impl PolicyModel {
                         set(*id, key.has_identity(&entry.key, &namespace.labels));
                     }
                 }
-                GroupKey::Block { .. } => {}
+                GroupKey::Block { .. } | GroupKey::Domain(_) => {}
             }
         }
         for (id, users) in changed {
@@ -103,40 +115,52 @@ impl PolicyModel {
                 };
                 self.identities.keys().filter(is).copied().collect()
             }
-            GroupKey::Block { .. } => {
-                self.blocks.iter().filter(|(net, _)| key.has_block(net)).map(|(_, entry)| entry.id).collect()
+            GroupKey::Domain(pattern) => self.tables.state.domains.get(pattern).copied().into_iter().collect(),
+            &GroupKey::Block { is_cluster, cidr, .. } => {
+                let later = self.blocks.range(Block { is_cluster, net: cidr }..);
+                let inside = later.take_while(|(block, _)| cidr.contains(&block.net));
+                inside.filter(|(block, _)| key.has_block(block)).map(|(_, entry)| entry.id).collect()
             }
         }
     }
 
-    fn reference_block(&mut self, net: &IpNet) {
-        if let Some(entry) = self.blocks.get_mut(net) {
+    fn reference_block(&mut self, block: Block) {
+        if let Some(entry) = self.blocks.get_mut(&block) {
             entry.groups += 1;
             return;
         }
-        let id = self.allocate_id(&block_text(net));
-        self.blocks.insert(*net, BlockEntry { id, groups: 1 });
-        self.tables.set_block(*net, Some(id));
-        let mut changed = Vec::new();
-        for (key, group) in &mut self.groups {
-            if key.has_block(net) && group.members.insert(id) {
-                changed.extend(group.users.keys().cloned());
-            }
-        }
-        self.mark_users(changed, id);
+        let id = self.allocate_id(&block_text(block));
+        self.blocks.insert(block, BlockEntry { id, groups: 1 });
+        self.tables.set_block(block, Some(id));
+        self.change_groups_of(block, id, |members| members.insert(id));
     }
 
-    fn release_block(&mut self, net: &IpNet) {
-        let Some(entry) = self.blocks.get_mut(net) else { return };
+    fn release_block(&mut self, block: Block) {
+        let Some(entry) = self.blocks.get_mut(&block) else { return };
         entry.groups -= 1;
         if entry.groups > 0 {
             return;
         }
         let id = entry.id;
-        self.blocks.remove(net);
-        self.tables.set_block(*net, None);
-        self.remove_from_groups(id);
-        self.release_id(id, &block_text(net));
+        self.blocks.remove(&block);
+        self.tables.set_block(block, None);
+        self.change_groups_of(block, id, |members| members.remove(&id));
+        self.release_id(id, &block_text(block));
+    }
+
+    /// Changes the members of the groups that have a block. `change` returns whether it did.
+    fn change_groups_of(&mut self, block: Block, id: u32, change: impl Fn(&mut BTreeSet<u32>) -> bool) {
+        let mut changed = Vec::new();
+        for net in std::iter::successors(Some(block.net), IpNet::supernet) {
+            let first = GroupKey::Block { is_cluster: block.is_cluster, cidr: net, except: Vec::new() };
+            let has_cidr = |key: &GroupKey| matches!(key, GroupKey::Block { cidr, .. } if *cidr == net);
+            for (key, group) in self.groups.range_mut(first..).take_while(|(key, _)| has_cidr(key)) {
+                if key.has_block(&block) && change(&mut group.members) {
+                    changed.extend(group.users.keys().cloned());
+                }
+            }
+        }
+        self.mark_users(changed, id);
     }
 
     /// Marks the rows with a peer as changed, for all identities that these policies select.
@@ -157,6 +181,10 @@ impl PolicyModel {
     }
 }
 
-fn block_text(net: &IpNet) -> String {
-    format!("block {net}")
+fn block_text(block: Block) -> String {
+    format!("{} {}", if block.is_cluster { "network" } else { "block" }, block.net)
+}
+
+fn domain_text(pattern: &str) -> String {
+    shorten(format!("domain {pattern}"))
 }

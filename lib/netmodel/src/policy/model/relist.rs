@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::ops::Deref;
 
+use k8s_openapi::Metadata;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::PolicyModel;
-use crate::ObjectName;
+use crate::{ClusterNetworkPolicy, ObjectName};
 
 impl PolicyModel {
     /// Sets all Pods.
@@ -38,14 +39,35 @@ impl PolicyModel {
 
     /// Sets all NetworkPolicies.
     pub fn replace_policies(&mut self, policies: impl IntoIterator<Item = impl Deref<Target = NetworkPolicy>>) {
-        let mut stale: BTreeSet<ObjectName> = self.policies.keys().cloned().collect();
+        self.replace_policies_of(false, policies, Self::upsert_policy);
+    }
+
+    /// Sets all ClusterNetworkPolicies.
+    pub fn replace_cluster_policies(
+        &mut self,
+        policies: impl IntoIterator<Item = impl Deref<Target = ClusterNetworkPolicy>>,
+    ) {
+        self.replace_policies_of(true, policies, Self::upsert_cluster_policy);
+    }
+
+    fn replace_policies_of<K: Metadata<Ty = ObjectMeta>>(
+        &mut self,
+        is_cluster: bool,
+        policies: impl IntoIterator<Item = impl Deref<Target = K>>,
+        upsert: fn(&mut Self, &K),
+    ) {
+        let held = self.policies.keys().filter(|name| name.is_cluster_scoped() == is_cluster);
+        let mut stale: BTreeSet<ObjectName> = held.cloned().collect();
+        self.is_relisting = true;
         for policy in policies {
-            stale.remove(&named(&policy.metadata));
-            self.upsert_policy(&policy);
+            stale.remove(&named(policy.metadata()));
+            upsert(self, &policy);
         }
         for name in stale {
             self.remove_policy(&name.namespace, &name.name);
         }
+        self.is_relisting = false;
+        self.compile();
     }
 }
 

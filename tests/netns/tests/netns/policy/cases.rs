@@ -122,6 +122,7 @@ fn address_blocks_with_exceptions() {
                 &json!([{"to": [block(json!([net(y_b, 32), net(z_c, 32)])), {"ipBlock": {"cidr": net(y_b, 32)}}]}]),
             ),
         ),
+        ("all of IPv6 has no IPv4 address", egress(&a, &json!([{"to": [{"ipBlock": {"cidr": "::/0"}}]}]))),
         ("out to the world", egress(&a, &json!([{"to": [{"ipBlock": {"cidr": "192.168.0.0/16"}}]}]))),
         (
             "in from the world",
@@ -167,5 +168,5 @@ fn labels_and_policies_that_change() {
     stage.check("a policy that changes");
     stage.clear();
     stage.check("no policy");
-    assert!(stage.model.state().rows.is_empty());
+    assert_eq!(stage.world.datapath().inspect().policy().unwrap(), []);
 }

@@ -9,7 +9,7 @@ use skep_netns::{NODE, Try};
 
 use super::Stage;
 
-fn question(one: &Try) -> Question {
+pub(super) fn question(one: &Try) -> Question {
     Question {
         source: (one.from != NODE).then_some(IpAddr::V4(one.from)),
         destination: IpAddr::V4(*one.to.ip()),
