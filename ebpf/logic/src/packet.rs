@@ -45,6 +45,12 @@ pub trait Packet {
     fn peek<const N: usize>(&self, offset: usize) -> Option<[u8; N]> {
         self.load(offset)
     }
+
+    /// As [`Packet::read`], for the start of the frame. Implementations may have a faster way.
+    #[inline(always)]
+    fn read_start(&self, into: &mut [u8; HEADERS_LEN]) -> bool {
+        self.read(0, into)
+    }
 }
 
 impl Packet for [u8] {
@@ -143,7 +149,7 @@ impl Frame {
     /// As for [`Frame::parse`].
     #[inline(always)]
     pub fn read<P: Packet + ?Sized>(&mut self, packet: &P) -> Result<bool, Malformed> {
-        if !packet.read(0, &mut self.raw) {
+        if !packet.read_start(&mut self.raw) {
             return match packet.load::<2>(ETH_LEN - 2) {
                 Some(ETHERTYPE_IPV4 | ETHERTYPE_IPV6) => Err(Malformed),
                 _ => Ok(false),

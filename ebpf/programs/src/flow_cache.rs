@@ -14,7 +14,7 @@ use aya_ebpf::{
     bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR},
     helpers::{bpf_jiffies64, bpf_redirect_peer},
 };
-use skep_abi::{CONFIG_DEBUG, CONFIG_FOLLOWED, Ip, NatKey, PROTO_TCP, PROTO_UDP, size};
+use skep_abi::{CONFIG_DEBUG, CONFIG_FOLLOWED, Ip, NatFlow, NatKey, PROTO_TCP, PROTO_UDP, size};
 use skep_logic::{Malformed, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN};
 
 use crate::capture::is_captured;
@@ -389,6 +389,15 @@ fn rewrite(skb: &Skb, head: &Head, old: &Headers, new: &Headers) -> Result<(), M
         skb.0.l4_csum_replace(at, old.ports.into(), ports.into(), flags | 4).map_err(|_| Malformed)?;
     }
     Ok(())
+}
+
+/// Writes a flow's whole tuple at once, with three calls where one end takes eight. `None` for
+/// packets that the cache does not handle either.
+#[inline(always)]
+pub(crate) fn write_tuple(skb: &Skb, flow: &NatFlow) -> Option<Result<(), Malformed>> {
+    let head = Head::of(skb)?;
+    let (old, ports) = (head.headers(), flow.src_port.to_ne() | flow.dst_port.to_ne() << 16);
+    Some(rewrite(skb, &head, &old, &Headers { src: flow.src.v4().to_ne(), dst: flow.dst.v4().to_ne(), ports, ..old }))
 }
 
 /// Completes the entry that [`replay`] has claimed, if the program's result can be repeated.

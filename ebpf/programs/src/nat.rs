@@ -16,7 +16,7 @@ use skep_logic::{
 
 use crate::balance::{answered, attempted, count_connection};
 use crate::checked::{BoolCode, arguments};
-use crate::flow_cache::invalidate;
+use crate::flow_cache::{invalidate, write_tuple};
 use crate::maps::{FRAGMENTS, NAT, TRANSLATION};
 use crate::port::{is_nat_port, is_port_used};
 use crate::scratch::Translation;
@@ -236,13 +236,7 @@ fn fragment_key(ip: &IpHeader) -> FragmentKey {
 /// Writes the new tuple into a packet, as far as it differs.
 #[inline(always)]
 pub fn translate(skb: &Skb, frame: &Frame, translation: &Translation) -> Result<(), Malformed> {
-    let Translation { key, flow, .. } = translation;
-    if (flow.dst, flow.dst_port) != (key.dst, key.dst_port) {
-        write_end(skb.raw(), frame, translation, DESTINATION).decode()?;
-    }
-    if (flow.src, flow.src_port) != (key.src, key.src_port) {
-        write_end(skb.raw(), frame, translation, SOURCE).decode()?;
-    }
+    write_translation(skb.raw(), frame, translation).decode()?;
     track(translation);
     Ok(())
 }
@@ -293,6 +287,24 @@ extern "C" fn note_backend(translation: *const Translation, change: i32) -> i32 
 pub(crate) extern "C" fn is_flow_over(translation: *const Translation) -> bool {
     arguments!(translation or false);
     is_over(&Flows, &translation.key, &translation.flow)
+}
+
+/// Writes the ends that differ.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn write_translation(skb: *mut __sk_buff, frame: *const Frame, translation: *const Translation) -> BoolCode {
+    arguments!(frame, translation or BoolCode::Malformed);
+    let Translation { key, flow, .. } = translation;
+    let write_ends = || {
+        if (flow.dst, flow.dst_port) != (key.dst, key.dst_port) {
+            write_end(skb, frame, translation, DESTINATION).decode()?;
+        }
+        if (flow.src, flow.src_port) != (key.src, key.src_port) {
+            write_end(skb, frame, translation, SOURCE).decode()?;
+        }
+        Ok(())
+    };
+    BoolCode::encode(write_tuple(&Skb::of(skb), flow).unwrap_or_else(write_ends).map(|()| true))
 }
 
 const SOURCE: u32 = 0;

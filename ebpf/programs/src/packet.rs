@@ -2,7 +2,7 @@
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_skb_load_bytes, programs::TcContext};
 use skep_abi::Mac;
-use skep_logic::{ETH_LEN, Frame, Malformed, Packet};
+use skep_logic::{ETH_LEN, Frame, HEADERS_LEN, Malformed, Packet};
 
 use crate::checked::{BoolCode, arguments};
 use crate::maps::FRAME;
@@ -32,6 +32,21 @@ impl Packet for Skb {
             _ => None,
         };
         found.or_else(|| self.load(offset))
+    }
+
+    /// Copies words without a call, if they are in the linear part.
+    #[inline(always)]
+    fn read_start(&self, into: &mut [u8; HEADERS_LEN]) -> bool {
+        let (start, to) = (self.0.data(), into.as_mut_ptr());
+        if start + HEADERS_LEN > self.0.data_end() {
+            return self.read(0, into);
+        }
+        for at in [0, 8, 16, 24, HEADERS_LEN - 8] {
+            // SAFETY: both have these bytes. The verifier allows unaligned access on amd64 and
+            // arm64, where `copy_nonoverlapping` would copy single bytes.
+            unsafe { to.add(at).cast::<u64>().write_volatile(((start + at) as *const u64).read_volatile()) };
+        }
+        true
     }
 }
 
