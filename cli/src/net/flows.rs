@@ -33,7 +33,8 @@ backend), unanswered. REASON of drops: as in `skep net drops`.";
 #[derive(clap::Args)]
 #[command(after_help = FLOWS)]
 pub(super) struct FlowsArgs {
-    /// Only these verdicts: forwarded, refused, dropped.
+    /// Only these verdicts: forwarded, refused, dropped, or audited for the connections that a
+    /// policy in audit mode would deny.
     #[arg(long, value_delimiter = ',', value_name = "VERDICT")]
     pub(super) verdict: Vec<String>,
     /// Show the flows of all nodes in time order, through the API server.

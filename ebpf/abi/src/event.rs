@@ -11,6 +11,8 @@ pub const FLOW_DROPPED: u8 = 1 << 2;
 /// Verdict of [`FlowEvent::verdict`]: a trace event for a socket call, or for a packet that opens
 /// or accepts a connection. Processing continues.
 pub const FLOW_DECIDED: u8 = 1 << 3;
+/// Verdict of [`FlowEvent::verdict`]: the connection passed, but policies in audit mode deny it.
+pub const FLOW_AUDITED: u8 = 1 << 4;
 
 /// Reason of [`FlowEvent::reason`]: the service IP does not expose this port.
 pub const REASON_UNKNOWN_PORT: u32 = 1_000;

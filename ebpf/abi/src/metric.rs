@@ -86,6 +86,8 @@ pub enum Metric {
     NeighbourReply = 82,
     /// A fragment came before the first one of its datagram, and was held until that arrives.
     FragmentHeld = 83,
+    /// A connection passed that policies in audit mode deny.
+    PolicyAudited = 84,
 }
 
 impl Metric {
@@ -93,7 +95,7 @@ impl Metric {
     pub const ROWS: u32 = 128;
 
     /// Every metric, by number.
-    pub const ALL: [Self; 40] = [
+    pub const ALL: [Self; 41] = [
         Self::DropNoBackend,
         Self::DropBackendRace,
         Self::DropMalformed,
@@ -134,6 +136,7 @@ impl Metric {
         Self::FlowEventLost,
         Self::NeighbourReply,
         Self::FragmentHeld,
+        Self::PolicyAudited,
     ];
 
     /// The name in tables and metrics.
@@ -179,6 +182,7 @@ impl Metric {
             Self::FlowEventLost => "flow_event_lost",
             Self::NeighbourReply => "neighbour_reply",
             Self::FragmentHeld => "fragment_held",
+            Self::PolicyAudited => "policy_audited",
         }
     }
 

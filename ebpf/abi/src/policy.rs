@@ -16,6 +16,9 @@ pub const PEER_ANY_POD: u32 = 1;
 pub const POLICY_INGRESS: u8 = 0;
 /// Direction of [`PolicyKey::direction`]: connections by the subject.
 pub const POLICY_EGRESS: u8 = 1;
+/// Flag of [`PolicyKey::direction`]: the row is as if the policies in audit mode were enforced. Only
+/// subjects of such a policy have these rows, and then always one for [`PEER_ANYONE`].
+pub const POLICY_AUDIT: u8 = 1 << 1;
 
 /// [`PolicyRule::action`]: the traffic passes.
 pub const ACTION_ACCEPT: u8 = 1;
@@ -24,7 +27,7 @@ pub const ACTION_PASS: u8 = 2;
 /// [`PolicyRule::action`]: the traffic is dropped.
 pub const ACTION_DENY: u8 = 3;
 
-/// [`PolicyRule::tier`]: no policy's rule. It accepts the traffic of pods that are not isolated.
+/// [`PolicyRule::tier`]: what happens to traffic that no rule matches.
 pub const TIER_DEFAULT: u8 = 0;
 /// [`PolicyRule::tier`]: ClusterNetworkPolicies of the tier Baseline.
 pub const TIER_BASELINE: u8 = 1;
@@ -55,7 +58,7 @@ pub struct PolicyKey {
     pub subject: u32,
     /// Id of the other side: a wildcard, a namespace, an identity or an address block.
     pub peer: u32,
-    /// [`POLICY_INGRESS`] or [`POLICY_EGRESS`].
+    /// [`POLICY_INGRESS`] or [`POLICY_EGRESS`], and perhaps [`POLICY_AUDIT`].
     pub direction: u8,
     /// IANA protocol number.
     pub proto: u8,
@@ -98,7 +101,7 @@ impl<T: Copy> Versioned<T> {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PolicyRule {
-    /// Id of the policy; 0 in [`TIER_DEFAULT`].
+    /// Id of the policy; 0 if the traffic is accepted by default.
     pub policy: u32,
     /// Of two rules that match, the one with the higher value wins. From the highest bit: the tier
     /// (4 bits), the inverted priority (10), the inverted index (16) and the action (2).

@@ -6,8 +6,8 @@
 
 use skep_abi::{
     ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCK_OF_NAMESPACES, BlockPrefix, CT_DENIED, Ct, EP_EGRESS,
-    EP_INGRESS, Ip, PEER_ANY_POD, PEER_ANYONE, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyPrefix,
-    PolicyRow, PolicyRule, RESOLVED_PATTERNS_MAX,
+    EP_INGRESS, Ip, PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS, Peer,
+    PolicyPrefix, PolicyRow, PolicyRule, RESOLVED_PATTERNS_MAX,
 };
 
 use crate::conntrack::{
@@ -95,6 +95,8 @@ pub struct Search {
     pub is_open: bool,
     /// [`Policies::is_from_stack`].
     pub is_from_stack: bool,
+    /// Result: the verdict if the policies in audit mode were enforced. Reset it after reading.
+    pub audit: Verdict,
 }
 
 /// One end of a flow, if it is an endpoint of this node; else zeros.
@@ -110,9 +112,10 @@ pub struct End {
 
 /// Verdict on a packet.
 #[repr(u32)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Verdict {
     /// The packet may pass.
+    #[default]
     Pass,
     /// Denied by the source's egress policies.
     Egress,
@@ -269,7 +272,7 @@ pub fn evaluate<T: Policies>(
         (search.is_open, search.row.bits, search.row.key.proto) = (is_open, POLICY_BITS, flow.proto);
         search.is_from_stack = tables.is_from_stack();
         (0..ATTEMPTS).find_map(|_| {
-            search.version = tables.version();
+            (search.version, search.audit) = (tables.version(), Verdict::Pass);
             let mut verdict = tables.evaluate_direction(flow, src, dst, opened.unwrap_or(true), search);
             if verdict == Verdict::Pass && opened.is_none() {
                 verdict = tables.evaluate_direction(flow, src, dst, false, search);
@@ -294,16 +297,30 @@ pub fn evaluate_direction<T: Policies>(
         if as_sent { (&flow.src, &flow.dst, flow.dst_port) } else { (&flow.dst, &flow.src, flow.src_port) };
     let (opener, target) = if as_sent { (src, dst) } else { (dst, src) };
     // Protocols without ports match only all-port rows. An ICMP echo id is not a port.
-    (search.row.key.direction, search.row.key.port) = (POLICY_EGRESS, port);
-    if opener.flags & EP_EGRESS != 0 && !tables.allows(search, from, to) {
+    search.row.key.port = port;
+    if opener.flags & EP_EGRESS != 0 && !passes(tables, search, POLICY_EGRESS, from, to) {
         return Verdict::Egress;
     }
-    search.row.key.direction = POLICY_INGRESS;
     let by_node = (!as_sent || search.is_from_stack) && tables.is_node(from);
-    if target.flags & EP_INGRESS != 0 && !by_node && !tables.allows(search, to, from) {
+    if target.flags & EP_INGRESS != 0 && !by_node && !passes(tables, search, POLICY_INGRESS, to, from) {
         return Verdict::Ingress;
     }
     Verdict::Pass
+}
+
+/// Whether the enforced policies allow one direction. If so, audits it.
+#[inline(always)]
+fn passes<T: Policies>(tables: &T, search: &mut Search, direction: u8, own: &Ip, other: &Ip) -> bool {
+    search.row.key.direction = direction;
+    if !tables.allows(search, own, other) {
+        return false;
+    }
+    (search.row.key.direction, search.found) = (direction | POLICY_AUDIT, PolicyRow::default());
+    tables.add_row(search, PEER_ANYONE);
+    if search.found.other.action() != 0 && !tables.allows(search, own, other) {
+        search.audit = if direction == POLICY_EGRESS { Verdict::Egress } else { Verdict::Ingress };
+    }
+    true
 }
 
 /// Whether the first matching rules allow the traffic, whose direction, protocol and port are in
@@ -319,7 +336,7 @@ pub fn allows<T: Policies>(tables: &T, search: &mut Search, own: &Ip, other: &Ip
     tables.add_row(search, PEER_ANYONE);
     (search.block.bits, search.block.key.addr) = (BLOCK_BITS_OWNER + 128, *other);
     add_block(tables, search, BLOCK_OF_NAMESPACES);
-    if search.row.key.direction == POLICY_EGRESS {
+    if search.row.key.direction & POLICY_EGRESS != 0 {
         add_block(tables, search, BLOCK_OF_CLUSTER);
         tables.find_domains(search, own, other);
         for index in 0..RESOLVED_PATTERNS_MAX {

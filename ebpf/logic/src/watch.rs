@@ -1,6 +1,6 @@
 //! Event filters and the latency histogram.
 
-use skep_abi::{FLOW_DROPPED, FlowEvent, FlowWatch, LATENCY_BUCKETS};
+use skep_abi::{FLOW_AUDITED, FLOW_DROPPED, FlowEvent, FlowWatch, LATENCY_BUCKETS};
 
 /// Whether an event matches a watcher's filter.
 #[inline(always)]
@@ -14,7 +14,8 @@ pub fn is_wanted(watch: &FlowWatch, event: &FlowEvent) -> bool {
     }
     // A packet that was translated before it is dropped has no service. The reader tells by its
     // destination.
-    let may_be_of_any = event.service == 0 && event.verdict == FLOW_DROPPED && event.dst_port.to_ne() != 0;
+    let may_be_of_any =
+        event.service == 0 && event.verdict & (FLOW_DROPPED | FLOW_AUDITED) != 0 && event.dst_port.to_ne() != 0;
     if watch.services[0] != 0 && !may_be_of_any && !has_service(watch, event.service) {
         return false;
     }

@@ -12,7 +12,7 @@ use skep_abi::{
     PolicyRow, Remote, Resolved, ResolvedKey, RouteKey, RuleKey, ServiceFigures, SockOrigin, Source, Svc, SvcKey,
     UdpOriginKey, Versioned, WATCHES_MAX, size,
 };
-use skep_logic::{Search, CachedVerdict, Frame, Reply, VERDICT_CACHE_ROWS};
+use skep_logic::{CachedVerdict, Frame, Reply, Search, VERDICT_CACHE_ROWS};
 
 use crate::capture::Snapshot;
 use crate::flow_cache::{CachedFlow, SLOTS, Trace};

@@ -4,12 +4,16 @@ mod enforce;
 
 use aya_ebpf::{bindings::BPF_NOEXIST, btf_maps::lpm_trie::Key, helpers::bpf_ktime_get_coarse_ns};
 use skep_abi::{BlockKey, Ip, Peer, PolicyKey, PolicyRule, ResolvedKey, RuleKey};
-use skep_logic::{CachedVerdict, End, Flow, Policies, Search, Tables as _, Verdict, allows, evaluate, evaluate_direction};
+use skep_logic::{
+    CachedVerdict, End, Flow, Policies, Search, Tables as _, Verdict, allows, evaluate, evaluate_direction,
+};
 
 pub use self::enforce::{may_enter, may_pass};
 use crate::Kernel;
 use crate::checked::arguments;
-use crate::maps::{BLOCKS, ENDPOINTS, IDENTITIES, POLICY, POLICY_HITS, POLICY_SEARCH, POLICY_VERSION, RESOLVED, VERDICT_CACHE};
+use crate::maps::{
+    BLOCKS, ENDPOINTS, IDENTITIES, POLICY, POLICY_HITS, POLICY_SEARCH, POLICY_VERSION, RESOLVED, VERDICT_CACHE,
+};
 use crate::opener::{Opener, find_opener};
 
 impl Policies for Kernel {
@@ -136,7 +140,13 @@ extern "C" fn policy_verdict(
 /// The verdict for one opener. Inlined into each attempt, it would not fit the stack.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn policy_direction(flow: *const Flow, src: *const End, dst: *const End, as_sent: u32, search: *mut Search) -> Verdict {
+extern "C" fn policy_direction(
+    flow: *const Flow,
+    src: *const End,
+    dst: *const End,
+    as_sent: u32,
+    search: *mut Search,
+) -> Verdict {
     arguments!(flow, src, dst or Verdict::Ingress);
     arguments!(mut search or Verdict::Ingress);
     evaluate_direction(&Kernel::at_link(), flow, [src, dst], as_sent != 0, search)

@@ -47,8 +47,8 @@ pub use model::{Change, Model, Outcome};
 pub use name::{ObjectName, PortName};
 pub use node::{NodeSpec, Nodes};
 pub use policy::{
-    Action, Block, ClusterNetworkPolicy, ClusterPolicySpec, Direction, Enforcement, HAS_POLICIES, PeerIds, PodGroup,
-    PolicyDelta, PolicyModel, PolicyScope, PolicyState, Ports, Row, RowKey, Rule, Tier,
+    AUDIT, Action, Block, ClusterNetworkPolicy, ClusterPolicySpec, Direction, Enforcement, HAS_POLICIES, PeerIds,
+    PodGroup, PolicyDelta, PolicyModel, PolicyScope, PolicyState, Ports, Row, RowKey, Rule, Tier,
 };
 pub use problem::{Cause, Problem};
 pub use quota::{Quota, Refusal};

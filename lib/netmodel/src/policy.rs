@@ -11,6 +11,7 @@ mod state;
 
 pub use cluster::{ClusterNetworkPolicy, ClusterPolicySpec};
 pub use model::{HAS_POLICIES, PolicyModel};
+pub use parse::AUDIT;
 pub use row::{Action, Block, Direction, Enforcement, Ports, Row, RowKey, Rule, Tier};
 pub use scope::{PodGroup, PolicyScope};
 pub use state::{PeerIds, PolicyDelta, PolicyState};

@@ -17,8 +17,9 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::{Resource, ResourceExt as _};
 use prost::Message as _;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use skep_netmodel::{ClusterNetworkPolicy, HAS_POLICIES, ObjectName, WEIGHTS};
+use skep_netmodel::{AUDIT, ClusterNetworkPolicy, HAS_POLICIES, ObjectName, WEIGHTS};
 
 use crate::entry::{Key, hash};
 use crate::v1::{self, Entry, Kind};
@@ -321,15 +322,34 @@ impl Streamed for Pod {
     }
 }
 
+/// The value of a policy's entry.
+#[derive(Serialize, Deserialize)]
+struct PolicyValue<S> {
+    #[serde(flatten)]
+    spec: S,
+    /// The annotation [`AUDIT`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    audit: Option<String>,
+}
+
+fn encode_policy(spec: &impl Serialize, annotations: &BTreeMap<String, String>) -> Option<Bytes> {
+    serde_json::to_vec(&PolicyValue { spec, audit: annotations.get(AUDIT).cloned() }).ok().map(Bytes::from)
+}
+
+fn decode_policy<S: DeserializeOwned>(value: &[u8]) -> Option<(ObjectMeta, S)> {
+    let PolicyValue { spec, audit } = serde_json::from_slice(value).ok()?;
+    Some((ObjectMeta { annotations: audit.map(|it| [(AUDIT.to_owned(), it)].into()), ..Default::default() }, spec))
+}
+
 impl Streamed for NetworkPolicy {
     const STREAM_KIND: Kind = Kind::Policy;
 
     fn value(&self) -> Option<Bytes> {
-        serde_json::to_vec(self.spec.as_ref()?).ok().map(Bytes::from)
+        encode_policy(self.spec.as_ref()?, self.annotations())
     }
 
     fn from_value(value: &[u8], _: &str) -> Option<Self> {
-        Some(Self { spec: Some(serde_json::from_slice(value).ok()?), ..Self::default() })
+        decode_policy(value).map(|(metadata, spec)| Self { metadata, spec: Some(spec) })
     }
 }
 
@@ -337,11 +357,11 @@ impl Streamed for ClusterNetworkPolicy {
     const STREAM_KIND: Kind = Kind::ClusterPolicy;
 
     fn value(&self) -> Option<Bytes> {
-        serde_json::to_vec(&self.spec).ok().map(Bytes::from)
+        encode_policy(&self.spec, self.annotations())
     }
 
     fn from_value(value: &[u8], _: &str) -> Option<Self> {
-        Some(Self { spec: serde_json::from_slice(value).ok()?, ..Self::default() })
+        decode_policy(value).map(|(metadata, spec)| Self { metadata, spec })
     }
 }
 

@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use skep_abi::{
     ACTION_DENY, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCK_OF_NAMESPACES, Be16, BlockKey, BlockPrefix, EP_EGRESS,
-    EP_INGRESS, Endpoint, Ip, NAME_POLICY, Name, NameKey, PEER_ANY_POD, PEER_ANYONE, POLICY_BITS, POLICY_EGRESS,
-    POLICY_INGRESS, PolicyEpoch, PolicyKey, PolicyPrefix, PolicyRow, PolicyRule,
+    EP_INGRESS, Endpoint, Ip, NAME_POLICY, Name, NameKey, PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS,
+    POLICY_EGRESS, POLICY_INGRESS, PolicyEpoch, PolicyKey, PolicyPrefix, PolicyRow, PolicyRule,
 };
 use skep_netmodel::{PolicyDelta, PolicyState, ServiceSpec};
 use skep_tables::{
@@ -135,19 +135,19 @@ impl Inspector {
         Ok(verify_node_addresses(addresses, &self.node_addresses()?))
     }
 
-    /// The rule of a ClusterNetworkPolicy that denies a connection at its destination
-    /// (`is_ingress`) or at its source, as [`rule_text`] writes it. `proto` is an IANA number.
+    /// The rule that denies a connection at its destination (`is_ingress`) or at its source, as
+    /// [`rule_text`] writes it. With `is_audit`, the rule that would. `proto` is an IANA number.
     ///
     /// # Errors
     /// A map cannot be read.
     pub fn denying_rule(
         &self,
-        from: IpAddr,
-        to: SocketAddr,
-        proto: u8,
+        (from, to, proto): (IpAddr, SocketAddr, u8),
         is_ingress: bool,
+        is_audit: bool,
     ) -> Result<Option<String>, Error> {
-        let direction = if is_ingress { POLICY_INGRESS } else { POLICY_EGRESS };
+        let direction =
+            if is_ingress { POLICY_INGRESS } else { POLICY_EGRESS } | if is_audit { POLICY_AUDIT } else { 0 };
         let rows = self.matching_rows(from, to, proto, direction)?.into_iter().map(|(_, row)| row);
         let rule = rows.fold(PolicyRow::default(), PolicyRow::merge).decider();
         (rule.action() == ACTION_DENY).then(|| self.rule_text(rule, direction)).transpose()
@@ -167,7 +167,7 @@ impl Inspector {
         direction: u8,
     ) -> Result<Vec<(PolicyPrefix, PolicyRow)>, Error> {
         let (maps, version, port) = (&self.maps, self.maps.version()?, Be16::new(to.port()));
-        let [own, addr] = if direction == POLICY_INGRESS { [to.ip(), from] } else { [from, to.ip()] }.map(Ip::from);
+        let [own, addr] = if direction & POLICY_EGRESS == 0 { [to.ip(), from] } else { [from, to.ip()] }.map(Ip::from);
         let subject = maps.identities.get_at(&own, version)?.identity;
         let block = |owner| {
             maps.blocks.get_at(&BlockPrefix { bits: BLOCK_BITS_OWNER + 128, key: BlockKey { owner, addr } }, version)
@@ -175,7 +175,7 @@ impl Inspector {
         let peer = maps.identities.get_at(&addr, version)?;
         let mut peers = BTreeSet::from([PEER_ANYONE, peer.namespace, peer.identity, block(BLOCK_OF_NAMESPACES)?]);
         peers.extend((peer.identity != 0).then_some(PEER_ANY_POD));
-        if direction == POLICY_EGRESS {
+        if direction & POLICY_EGRESS != 0 {
             peers.insert(block(BLOCK_OF_CLUSTER)?);
             peers.extend(self.resolved_by(own, addr)?.into_iter().flat_map(|value| value.patterns_at(now_s())));
         }

@@ -63,13 +63,16 @@ impl Reporter {
     pub(crate) fn problem(&self, problem: Problem) {
         tracing::warn!(%problem, "ignoring a field");
         let Problem { kind, object, field, cause } = problem;
-        if !matches!(cause, Cause::Invalid(_) | Cause::Unsupported(..)) {
+        let is_policy = kind.ends_with("NetworkPolicy");
+        // The API server refuses the other invalid values.
+        if !matches!(cause, Cause::Invalid(_)) && (is_policy || !matches!(cause, Cause::Unsupported(..))) {
             // A node has only the policies that select its pods.
-            let is_local = matches!(cause, Cause::LocalLimit(_)) || kind.ends_with("NetworkPolicy");
+            let is_local = matches!(cause, Cause::LocalLimit(_)) || is_policy;
             let message = format!("{field}: {cause}");
             let reason = match cause {
                 Cause::Taken(_) => "AddressInUse",
                 Cause::FailsClosed(_) => "FailedClosed",
+                Cause::Unsupported(..) => "InvalidAnnotation",
                 _ => "LimitExceeded",
             };
             self.send(Notice { kind: kind.to_owned(), object, reason, message, is_local });

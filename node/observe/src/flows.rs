@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use skep_bpf::{
-    Datapath, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowEvents, FlowWatch, Inspector,
-    WATCHED_SERVICES_MAX, WATCHES_MAX, event_time, reason_name,
+    Datapath, FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowEvents, FlowWatch,
+    Inspector, WATCHED_SERVICES_MAX, WATCHES_MAX, event_time, reason_name,
 };
 use skep_cni::Network;
 use tokio::runtime::Handle;
@@ -26,8 +26,10 @@ const BATCHES_QUEUED_MAX: usize = 8;
 
 /// Trace events are sent only on request, because each connection has several.
 const DECIDED: (u8, &str) = (FLOW_DECIDED, "decided");
-const VERDICTS: [(u8, &str); 4] =
-    [(FLOW_FORWARDED, "forwarded"), (FLOW_REFUSED, "refused"), (FLOW_DROPPED, "dropped"), DECIDED];
+/// Also only on request, because the connection is reported as forwarded too.
+const AUDITED: (u8, &str) = (FLOW_AUDITED, "audited");
+const VERDICTS: [(u8, &str); 5] =
+    [(FLOW_FORWARDED, "forwarded"), (FLOW_REFUSED, "refused"), (FLOW_DROPPED, "dropped"), DECIDED, AUDITED];
 
 /// The data needed to decode a node's events.
 #[derive(Clone)]
@@ -169,11 +171,14 @@ fn verdicts(list: &str) -> Result<u32, Status> {
     let mut bits = 0;
     for name in list.split(',').filter(|name| !name.is_empty()) {
         let known = VERDICTS.iter().find(|(_, known)| *known == name);
-        let unknown =
-            || Status::invalid_argument(format!("{name} is not a verdict: forwarded, refused, dropped or decided"));
+        let unknown = || {
+            Status::invalid_argument(format!(
+                "{name} is not a verdict: forwarded, refused, dropped, audited or decided"
+            ))
+        };
         bits |= u32::from(known.ok_or_else(unknown)?.0);
     }
-    let usual = VERDICTS.iter().filter(|verdict| **verdict != DECIDED);
+    let usual = VERDICTS.iter().filter(|verdict| ![DECIDED, AUDITED].contains(verdict));
     Ok(if bits == 0 { usual.map(|(bit, _)| u32::from(*bit)).sum() } else { bits })
 }
 
@@ -323,7 +328,9 @@ impl Reader {
         let enforced = if ingress { Some(destination) } else { source };
         let policy = enforced.filter(|_| ingress || reason_name(event.reason) == "egress_policy").and_then(|address| {
             let to = (destination, event.dst_port.get()).into();
-            if let Ok(Some(rule)) = kernel.denying_rule(source?, to, event.proto, ingress) {
+            if let Ok(Some(rule)) =
+                kernel.denying_rule((source?, to, event.proto), ingress, event.verdict == FLOW_AUDITED)
+            {
                 return Some(rule);
             }
             let policies = self.sources.known().find_map(|one| one.policies_of(address, ingress))?;

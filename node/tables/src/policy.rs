@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use skep_abi::{
     ACTION_ACCEPT, ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCK_OF_NAMESPACES, BLOCKS, Be16,
-    BlockKey, BlockPrefix, EP_EGRESS, EP_INGRESS, IDENTITIES, Ip, POLICY, POLICY_BITS_PEER, POLICY_BITS_PROTO,
-    POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyKey, PolicyPrefix, PolicyRow, PolicyRule, TIER_ADMIN, TIER_BASELINE,
-    TIER_DEFAULT, TIER_NETWORK_POLICY,
+    BlockKey, BlockPrefix, EP_EGRESS, EP_INGRESS, IDENTITIES, Ip, POLICY, POLICY_AUDIT, POLICY_BITS_PEER,
+    POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyKey, PolicyPrefix, PolicyRow, PolicyRule, TIER_ADMIN,
+    TIER_BASELINE, TIER_DEFAULT, TIER_NETWORK_POLICY,
 };
 use skep_netmodel::{
     Action, Block, Direction, Enforcement, PeerIds, PolicyDelta, PolicyState, Row, RowKey, Rule, Tier,
@@ -187,7 +187,7 @@ fn encode_key(key: &RowKey) -> PolicyPrefix {
     let key = PolicyKey {
         subject: key.subject,
         peer: key.peer,
-        direction,
+        direction: if key.is_audit { direction | POLICY_AUDIT } else { direction },
         proto: key.ports.proto,
         port: Be16::new(key.ports.port),
     };

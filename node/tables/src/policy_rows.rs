@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use serde::Serialize;
 use skep_abi::{
     ACTION_ACCEPT, ACTION_PASS, BLOCK_BITS_OWNER, BlockPrefix, CT_ANSWERED, CT_DENIED, CT_ORIGIN_LOW, Ct, CtKey,
-    EP_EGRESS, EP_INGRESS, Ip, PEER_ANY_POD, PEER_ANYONE, POLICY_BITS_PEER, POLICY_BITS_PROTO, POLICY_INGRESS,
-    PolicyPrefix, PolicyRow, PolicyRule, RuleKey, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT,
+    EP_EGRESS, EP_INGRESS, Ip, PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS_PEER, POLICY_BITS_PROTO,
+    POLICY_EGRESS, POLICY_INGRESS, PolicyPrefix, PolicyRow, PolicyRule, RuleKey, TIER_ADMIN, TIER_BASELINE,
+    TIER_DEFAULT,
 };
 use skep_netmodel::{Enforcement, Ports};
 
@@ -22,7 +23,7 @@ pub struct PolicyEntry {
     pub subject_id: u32,
     /// The pods.
     pub subject: String,
-    /// `ingress` or `egress`.
+    /// `ingress` or `egress`. With ` (audit)`, the row is as if all policies were enforced.
     pub direction: &'static str,
     /// Id of the peer.
     pub peer_id: u32,
@@ -107,7 +108,7 @@ pub fn decode_policy(dump: &PolicyDump, hits: &BTreeMap<RuleKey, u64>) -> Vec<Po
         let key = RuleKey { policy: rule.policy, index: rule.index(), direction: prefix.key.direction, pad: 0 };
         PolicyEntry { hits: hits.get(&key).copied().unwrap_or(0), ..decode_rule(prefix, rule, &dump.names) }
     };
-    let mut entries: Vec<PolicyEntry> = rules.filter(|(_, rule)| rule.tier() != TIER_DEFAULT).map(entry).collect();
+    let mut entries: Vec<PolicyEntry> = rules.filter(|(_, rule)| rule.policy != 0).map(entry).collect();
     entries.sort_by(|a, b| {
         (&a.subject, a.direction, &a.peer, &a.ports).cmp(&(&b.subject, b.direction, &b.peer, &b.ports))
     });
@@ -115,14 +116,17 @@ pub fn decode_policy(dump: &PolicyDump, hits: &BTreeMap<RuleKey, u64>) -> Vec<Po
 }
 
 /// A rule as `namespace/name ingress[0]`, `Admin:name egress[1]` or `Baseline:name egress[2]`.
-/// `policy` is the text of the policy's id, and `direction` is `POLICY_INGRESS` or `POLICY_EGRESS`.
+/// The isolation by a NetworkPolicy is `namespace/name`. `policy` is the text of the policy's id,
+/// and `direction` is that of a row's key.
 pub fn rule_text(rule: PolicyRule, policy: &str, direction: u8) -> String {
+    let name = policy.trim_start_matches("policy ");
     let tier = match rule.tier() {
+        TIER_DEFAULT => return name.to_owned(),
         TIER_ADMIN => "Admin:",
         TIER_BASELINE => "Baseline:",
         _ => "",
     };
-    format!("{tier}{} {}[{}]", policy.trim_start_matches("policy "), direction_text(direction), rule.index())
+    format!("{tier}{name} {}[{}]", direction_text(direction & !POLICY_AUDIT), rule.index())
 }
 
 pub(crate) fn action_text(rule: PolicyRule) -> &'static str {
@@ -134,7 +138,12 @@ pub(crate) fn action_text(rule: PolicyRule) -> &'static str {
 }
 
 pub(crate) fn direction_text(direction: u8) -> &'static str {
-    if direction == POLICY_INGRESS { "ingress" } else { "egress" }
+    match direction {
+        POLICY_INGRESS => "ingress",
+        POLICY_EGRESS => "egress",
+        POLICY_AUDIT => "ingress (audit)",
+        _ => "egress (audit)",
+    }
 }
 
 fn decode_rule(prefix: &PolicyPrefix, rule: PolicyRule, names: &BTreeMap<u32, String>) -> PolicyEntry {
@@ -290,10 +299,13 @@ mod tests {
         let ports = Ports { proto: 6, port: 80, bits: 12 };
         let rule = Rule { policy: 21, tier: Tier::NetworkPolicy, index: 2, ..Rule::DEFAULT };
         let row = Row { admin: None, other: Some(rule) };
-        state.rows.insert(RowKey { subject: 20, direction: Direction::Ingress, peer: 22, ports }, row);
+        state.rows.insert(RowKey { subject: 20, direction: Direction::Ingress, is_audit: false, peer: 22, ports }, row);
         let admin = Some(Rule { policy: 23, tier: Tier::Admin, priority: 1_000, index: 24, action: Action::Pass });
         let row = Row { admin, other: Some(Rule::DEFAULT) };
-        state.rows.insert(RowKey { subject: 20, direction: Direction::Egress, peer: 0, ports: Ports::ANY }, row);
+        state.rows.insert(
+            RowKey { subject: 20, direction: Direction::Egress, is_audit: false, peer: 0, ports: Ports::ANY },
+            row,
+        );
         state.blocks.insert(Block { is_cluster: false, net: "10.0.0.0/8".parse().unwrap() }, 22);
         state.endpoints.insert([10, 42, 0, 2].into(), Enforcement::BOTH);
         state

@@ -1,18 +1,22 @@
 //! Time until a change of policy is in the kernel, in a cluster of this size:
 //! `policy_change [PODS [POLICIES]]`. Prints results as JSON lines.
 
+use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use serde_json::json;
 use skep_benchmark::{Row, Unit};
-use skep_netmodel::PolicyModel;
+use skep_netmodel::{ClusterNetworkPolicy, PolicyModel};
 use skep_netns::{World, take_cpu};
 
 const NAMESPACES: usize = 100;
 const APPS: usize = 10;
+/// The rules of a ClusterNetworkPolicy.
+const RULES: usize = 10;
 const CHANGES: usize = 200;
 
 fn main() {
@@ -50,7 +54,55 @@ fn main() {
             change(&world, &mut model, |model| model.upsert_pod(&object))
         }),
     );
+    cluster_policies(&world, &mut model, [pods, policies]);
     assert_eq!(world.datapath().inspect().verify_policy(model.state()).expect("read the tables"), []);
+}
+
+/// Changes one rule of ClusterNetworkPolicies that all select all pods, in turns with nftables, which
+/// loads the same rules as one ordered chain.
+fn cluster_policies(world: &World, model: &mut PolicyModel, [pods, policies]: [usize; 2]) {
+    model.replace_cluster_policies((0..policies).map(|number| Box::new(cluster_policy(number, 80))));
+    change(world, model, |_| ());
+    let rule = |number| format!("ip daddr {} tcp dport 80 {}\n", network(number), ["accept", "drop"][number % 2]);
+    let rules: String = (0..policies * RULES).map(rule).collect();
+    let script = format!("table ip peer\ndelete table ip peer\ntable ip peer {{\nchain rules {{\n{rules}}}\n}}\n");
+    let load = || {
+        let began = Instant::now();
+        let mut nft = Command::new("nft").args(["-f", "-"]).stdin(Stdio::piped()).spawn().expect("nft is installed");
+        nft.stdin.take().expect("a pipe").write_all(script.as_bytes()).expect("nft reads");
+        assert!(nft.wait().expect("nft runs").success());
+        began.elapsed().as_secs_f64() * 1e3
+    };
+    let turn = |turn: usize| {
+        let object = cluster_policy(turn * 37 % policies, 81 + turn as u16);
+        let own = change(world, model, |model| model.upsert_cluster_policy(&object)).0.as_secs_f64() * 1e3;
+        (own, world.client.enter(load).expect("the namespace exists"))
+    };
+    let (own, peer): (Vec<f64>, Vec<f64>) = (0..21).map(turn).unzip();
+    let ratios = own.iter().zip(&peer).map(|(own, peer)| own / peer).collect();
+    for (metric, unit, samples) in [
+        ("cluster_rule_change", Unit::Milliseconds, own),
+        ("nftables_load", Unit::Milliseconds, peer),
+        ("cluster_rule_change_over_nftables", Unit::Ratio, ratios),
+    ] {
+        Row::new("", metric, unit, samples).with("pods", pods).with("policies", policies).print();
+    }
+}
+
+fn network(number: usize) -> String {
+    format!("{}/28", Ipv4Addr::from(0x6440_0000 + 16 * number as u32))
+}
+
+/// `port` is that of the first rule.
+fn cluster_policy(number: usize, port: u16) -> ClusterNetworkPolicy {
+    let rule = |index: usize| {
+        let (action, port) = (["Accept", "Deny"][index % 2], if index == 0 { port } else { 80 });
+        json!({"action": action, "to": [{"networks": [network(number * RULES + index)]}],
+            "protocols": [{"tcp": {"destinationPort": {"number": port}}}]})
+    };
+    let egress: Vec<_> = (0..RULES).map(rule).collect();
+    let spec = json!({"tier": "Admin", "priority": number % 1_000, "subject": {"namespaces": {}}, "egress": egress});
+    serde_json::from_value(json!({"metadata": {"name": format!("c{number}")}, "spec": spec})).expect("a policy")
 }
 
 fn change(world: &World, model: &mut PolicyModel, with: impl FnOnce(&mut PolicyModel)) -> (Duration, usize) {

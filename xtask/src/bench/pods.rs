@@ -102,6 +102,7 @@ fn aims(results: &Results) -> Vec<Aim> {
         near("tcp_connect_request_response", BRIDGE).at_least(1.0),
         near("tcp_stream", PLAIN).at_least(1.05),
         Aim::new(NATIVE, "policy_change_p99").at_most(20.0),
+        Aim::new(NATIVE, "cluster_rule_change_over_nftables").at_most(0.1),
         Aim::new(NATIVE, "pod_labels_change_p99").at_most(20.0),
     ];
     let enforced: BTreeSet<&str> = results.rows.iter().map(|row| row.metric.as_str()).collect();

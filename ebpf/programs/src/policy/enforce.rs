@@ -1,12 +1,12 @@
 //! Checks packets of policy-enforced pods against the network policies.
 
 use aya_ebpf::bindings::__sk_buff;
-use skep_abi::{Endpoint, FLOW_DECIDED, FLOW_DROPPED, FragmentPorts, Metric, REASON_ALLOWED};
+use skep_abi::{Endpoint, FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FragmentPorts, Metric, REASON_ALLOWED};
 use skep_logic::{End, Flow, Frame, Malformed, Part, Verdict, enforce, is_enforced, is_related, passes_by_cache};
 
 use crate::checked::arguments;
 use crate::event::report_policy;
-use crate::maps::{FRAGMENTS, POLICY_CHECK};
+use crate::maps::{FRAGMENTS, POLICY_CHECK, POLICY_SEARCH};
 use crate::scratch::PolicyCheck;
 use crate::{Kernel, Skb, count, is_followed, is_watched};
 
@@ -48,7 +48,15 @@ fn check_policy(skb: &Skb, frame: &Frame, src: &End, dst: &End, from_stack: bool
         return Ok(true);
     }
     (check.src, check.dst, check.from_stack) = (*src, *dst, from_stack);
-    if judge(skb.raw(), check) {
+    let passes = judge(skb.raw(), check);
+    let audit = POLICY_SEARCH.get_ptr_mut(0).map_or(Verdict::Pass, |search| {
+        // SAFETY: as above.
+        core::mem::take(unsafe { &mut (*search).audit })
+    });
+    if passes {
+        if audit != Verdict::Pass {
+            note_audit(&check.flow, audit);
+        }
         if is_followed() {
             report_policy(&check.flow, FLOW_DECIDED.into(), REASON_ALLOWED);
         }
@@ -59,6 +67,15 @@ fn check_policy(skb: &Skb, frame: &Frame, src: &End, dst: &End, from_stack: bool
         report_policy(&check.flow, FLOW_DROPPED.into(), check.reason);
     }
     Ok(false)
+}
+
+/// Counts and reports a connection that only policies in audit mode deny.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn note_audit(flow: *const Flow, verdict: Verdict) -> i32 {
+    count(Metric::PolicyAudited, 0);
+    let reason = if verdict == Verdict::Egress { Metric::DropEgressPolicy } else { Metric::DropIngressPolicy };
+    if is_watched() { report_policy(flow, FLOW_AUDITED.into(), reason as u32) } else { 0 }
 }
 
 #[inline(always)]

@@ -17,7 +17,7 @@ use crate::selector::Selector;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterNetworkPolicy {
-    /// Only the name is used.
+    /// Only the name and the annotation [`AUDIT`](crate::AUDIT) are used.
     pub metadata: ObjectMeta,
     /// Its subjects and rules.
     pub spec: ClusterPolicySpec,

@@ -161,7 +161,11 @@ impl PolicyModel {
     pub fn policies_of(&self, pod: IpAddr, direction: Direction) -> Vec<String> {
         let entry = self.attached.get(&pod).and_then(|name| self.pods.get(name));
         let Some(subject) = entry.and_then(|entry| self.subjects.get(&entry.identity)) else { return Vec::new() };
-        self.isolating(subject, direction).map(ToString::to_string).collect()
+        let isolates =
+            |policy: &Policy| policy.tier == Tier::NetworkPolicy && policy.enforced.is(direction) && !policy.is_audit;
+        let names =
+            subject.policies.iter().filter(|name| self.policies.get(*name).is_some_and(|it| isolates(&it.policy)));
+        names.map(ToString::to_string).collect()
     }
 
     /// The pod that has an address, on any node.
@@ -228,11 +232,6 @@ impl PolicyModel {
         self.remove_policy("", name);
     }
 
-    fn isolating<'a>(&'a self, subject: &'a Subject, direction: Direction) -> impl Iterator<Item = &'a ObjectName> {
-        let isolates = move |policy: &Policy| policy.tier == Tier::NetworkPolicy && policy.enforced.is(direction);
-        subject.policies.iter().filter(move |name| self.policies.get(*name).is_some_and(|it| isolates(&it.policy)))
-    }
-
     fn selects(&self, policy: &Policy, identity: u32) -> bool {
         self.identities.get(&identity).is_some_and(|IdentityEntry { key, .. }| {
             let has = |namespace: &NamespaceEntry| policy.subjects.has_namespace(&key.namespace, &namespace.labels);
@@ -248,9 +247,14 @@ impl PolicyModel {
         for key in policy.iter().flat_map(groups_of) {
             self.reference_group(&key, name);
         }
-        self.unlink_policy(name, policy.is_none());
-        if let Some(policy) = policy {
-            self.link_policy(name, policy);
+        match (self.policies.get(name), policy) {
+            (Some(held), Some(policy)) if held.policy.differs_only_in_rules(&policy) && held.closed_in.is_empty() => {
+                self.replace_rules(name, policy);
+            }
+            (_, policy) => {
+                self.unlink_policy(name, policy.is_none());
+                policy.into_iter().for_each(|policy| self.link_policy(name, policy));
+            }
         }
         self.uncounted.insert(name.clone());
         self.refresh_endpoints(|pod| pod.namespace == name.namespace);
@@ -309,6 +313,16 @@ impl PolicyModel {
         self.namespaces.remove(name);
         self.remove_from_groups(id);
         self.release_id(id, &namespace_text(name));
+    }
+
+    /// Compiles only the peers of the changed rules again, however many other rules its pods have.
+    fn replace_rules(&mut self, name: &ObjectName, policy: Policy) {
+        let Some(entry) = self.policies.remove(name) else { return };
+        for peer in self.changed_peers(&entry.policy, &policy) {
+            self.mark_users(vec![name.clone()], peer);
+        }
+        groups_of(&entry.policy).iter().for_each(|key| self.release_group(key, name));
+        self.policies.insert(name.clone(), PolicyEntry { policy, ..entry });
     }
 
     fn link_policy(&mut self, name: &ObjectName, policy: Policy) {

@@ -4,6 +4,7 @@ mod cluster;
 
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 pub(crate) use self::cluster::parse_cluster;
@@ -11,7 +12,10 @@ use crate::identity::proto_number;
 use crate::policy::group::{GroupKey, Peer, Scope};
 use crate::policy::{Action, Direction, Enforcement, PodGroup, Ports, Tier};
 use crate::selector::Selector;
-use crate::{ObjectName, Problem};
+use crate::{Cause, ObjectName, Problem};
+
+/// The annotation of a policy that only reports what it would deny, if it is `true`.
+pub const AUDIT: &str = "network.skep.io/audit";
 
 /// A policy of either kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +23,7 @@ pub(crate) struct Policy {
     pub(crate) subjects: PodGroup,
     pub(crate) tier: Tier,
     pub(crate) priority: u16,
+    pub(crate) is_audit: bool,
     /// The directions that it has an effect on. A NetworkPolicy isolates its pods in them.
     pub(crate) enforced: Enforcement,
     pub(crate) ingress: Vec<PolicyRule>,
@@ -39,6 +44,11 @@ pub(crate) struct PolicyRule {
 }
 
 impl Policy {
+    pub(crate) fn differs_only_in_rules(&self, other: &Self) -> bool {
+        let head = |it: &Self| (it.tier, it.priority, it.is_audit, it.enforced);
+        head(self) == head(other) && self.subjects == other.subjects
+    }
+
     /// The same policy with rules that have all failed closed.
     pub(crate) fn closed(&self) -> Self {
         let closed = |rules: &[PolicyRule]| rules.iter().map(|rule| PolicyRule::closed(rule.action)).collect();
@@ -82,6 +92,7 @@ impl Reporter<'_> {
 
 /// Decodes a policy. Invalid parts allow nothing. `None` if its pod selector is invalid.
 pub(crate) fn parse(policy: &NetworkPolicy, name: &ObjectName, problems: &mut Vec<Problem>) -> Option<Policy> {
+    let is_audit = is_audit("NetworkPolicy", &policy.metadata, name, problems);
     let mut reporter = Reporter { name, problems };
     let spec = policy.spec.as_ref()?;
     let pods = selector(spec.pod_selector.as_ref(), "spec.podSelector", &mut reporter)?.unwrap_or_default();
@@ -95,7 +106,8 @@ pub(crate) fn parse(policy: &NetworkPolicy, name: &ObjectName, problems: &mut Ve
     };
     let subjects = PodGroup { scope: Scope::Own(name.namespace.clone()), pods };
     let tier = Tier::NetworkPolicy;
-    let mut parsed = Policy { subjects, tier, priority: 0, enforced, ingress: Vec::new(), egress: Vec::new() };
+    let mut parsed =
+        Policy { subjects, tier, priority: 0, is_audit, enforced, ingress: Vec::new(), egress: Vec::new() };
     for (index, rule) in ingress.iter().enumerate().filter(|_| enforced.ingress) {
         let at = format!("spec.ingress[{index}]");
         let peers = peers(rule.from.as_deref(), &format!("{at}.from"), &mut reporter);
@@ -109,6 +121,16 @@ pub(crate) fn parse(policy: &NetworkPolicy, name: &ObjectName, problems: &mut Ve
         parsed.egress.push(rule.with_named_peers(Direction::Egress));
     }
     Some(parsed)
+}
+
+/// Any other value than `true` leaves the policy enforced.
+fn is_audit(kind: &'static str, meta: &ObjectMeta, name: &ObjectName, problems: &mut Vec<Problem>) -> bool {
+    let value = meta.annotations.as_ref().and_then(|all| all.get(AUDIT)).map_or("false", String::as_str);
+    if !["true", "false"].contains(&value) {
+        let cause = Cause::Unsupported(value.to_owned(), "must be true or false; the policy is enforced".to_owned());
+        problems.push(Problem::limit(kind, name, &format!("metadata.annotations[{AUDIT}]"), cause));
+    }
+    value == "true"
 }
 
 /// `None` if the selector is invalid, and `Some(None)` if there is none.

@@ -44,6 +44,8 @@ pub struct RowKey {
     pub subject: u32,
     /// The direction.
     pub direction: Direction,
+    /// Whether the row is as if the policies in audit mode were enforced. It drops nothing.
+    pub is_audit: bool,
     /// Id of the peer: [`crate::ANYONE`], [`crate::ANY_POD`], or that of a namespace, an identity
     /// or an address block.
     pub peer: u32,
@@ -54,7 +56,7 @@ pub struct RowKey {
 /// A tier of policies, from the last to the first that is evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub enum Tier {
-    /// Accepts all traffic of a pod that no NetworkPolicy isolates.
+    /// What happens to traffic that no rule matches.
     Default,
     /// ClusterNetworkPolicies for pods that no NetworkPolicy isolates.
     Baseline,
@@ -79,7 +81,7 @@ pub enum Action {
 /// A rule of a policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
 pub struct Rule {
-    /// Id of the policy; 0 in [`Tier::Default`].
+    /// Id of the policy; 0 for [`Rule::DEFAULT`].
     pub policy: u32,
     /// The policy's tier.
     pub tier: Tier,
@@ -111,8 +113,11 @@ pub struct Block {
 }
 
 impl Rule {
-    /// The only rule of [`Tier::Default`].
+    /// For a pod that no NetworkPolicy isolates.
     pub const DEFAULT: Self = Self { policy: 0, tier: Tier::Default, priority: 0, index: 0, action: Action::Accept };
+
+    /// In the rows for audits, for a pod that a NetworkPolicy isolates. It needs that policy's id.
+    pub(crate) const ISOLATED: Self = Self { index: u16::MAX, action: Action::Deny, ..Self::DEFAULT };
 
     /// The higher one wins. Policies of one priority take turns rule by rule, and Deny wins a tie.
     fn precedence(self) -> impl Ord {

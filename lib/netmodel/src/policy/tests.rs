@@ -17,6 +17,11 @@ use crate::{ANY_POD, ANYONE};
 
 /// Reads the tables as the eBPF programs do.
 fn verdict(state: &PolicyState, from: IpAddr, to: IpAddr, proto: u8, port: u16) -> bool {
+    verdict_in(state, false, (from, to, proto, port))
+}
+
+/// With `audits`, the rows for audits are read where a pod has them.
+fn verdict_in(state: &PolicyState, audits: bool, (from, to, proto, port): (IpAddr, IpAddr, u8, u16)) -> bool {
     let one = |own: IpAddr, other: IpAddr, direction: Direction| {
         if !state.endpoints.get(&own).is_some_and(|enforced| enforced.is(direction)) {
             return true;
@@ -30,12 +35,11 @@ fn verdict(state: &PolicyState, from: IpAddr, to: IpAddr, proto: u8, port: u16) 
             let holds = state.blocks.iter().filter(|(it, _)| it.is_cluster == is_cluster && it.net.contains(&other));
             peers.extend(holds.max_by_key(|(block, _)| block.net.prefix_len()).map(|(_, id)| *id));
         }
-        let mut first = Row::default();
+        let has = |key: &RowKey| (key.subject, key.direction, key.is_audit) == (subject, direction, true);
+        let (mut first, is_audit) = (Row::default(), audits && state.rows.keys().any(has));
         for peer in peers {
-            let own = state
-                .rows
-                .iter()
-                .filter(|(key, _)| (key.subject, key.direction, key.peer) == (subject, direction, peer));
+            let own =
+                state.rows.iter().filter(|(key, _)| **key == RowKey { subject, direction, is_audit, peer, ..**key });
             let narrowest = own.filter(|(key, _)| key.ports.contains(proto, port)).max_by_key(|(key, _)| key.ports);
             narrowest.into_iter().flat_map(|(_, row)| row.rules()).for_each(|rule| first.add(rule));
         }
@@ -108,13 +112,18 @@ fn rules(peers: &'static str) -> impl Strategy<Value = Value> {
     prop::collection::vec(rule, 0..3).prop_map(Value::from)
 }
 
+/// The annotations of the policy with this number.
+fn audit(number: u8) -> Value {
+    json!({AUDIT: (number == 0).to_string()})
+}
+
 fn policy() -> impl Strategy<Value = NetworkPolicy> {
     let types =
         prop::sample::select(vec![json!(null), json!(["Ingress"]), json!(["Egress"]), json!(["Ingress", "Egress"])]);
     let parts = (0u8..5, prop::sample::select(vec!["x", "y"]), selector("app"), types, rules("from"), rules("to"));
     parts.prop_map(|(number, namespace, pods, types, ingress, egress)| {
         let spec = json!({"podSelector": pods, "policyTypes": types, "ingress": ingress, "egress": egress});
-        let meta = json!({"namespace": namespace, "name": format!("n{number}")});
+        let meta = json!({"namespace": namespace, "name": format!("n{number}"), "annotations": audit(number)});
         serde_json::from_value(json!({"metadata": meta, "spec": spec})).unwrap()
     })
 }
@@ -129,6 +138,8 @@ enum Event {
     NoPolicy(&'static str, u8),
     ClusterPolicy(Box<ClusterNetworkPolicy>),
     NoClusterPolicy(u8),
+    /// Gives the first policy of each kind these rules, and keeps its subjects.
+    Rules(Box<NetworkPolicy>, Box<ClusterNetworkPolicy>),
 }
 
 fn event() -> impl Strategy<Value = Event> {
@@ -143,6 +154,7 @@ fn event() -> impl Strategy<Value = Event> {
         1 => (name, 0u8..5).prop_map(|(name, number)| Event::NoPolicy(name, number)),
         4 => cluster::policy().prop_map(|policy| Event::ClusterPolicy(Box::new(policy))),
         1 => (0u8..5).prop_map(Event::NoClusterPolicy),
+        3 => (policy(), cluster::policy()).prop_map(|(own, cluster)| Event::Rules(Box::new(own), Box::new(cluster))),
     ]
 }
 
@@ -209,6 +221,16 @@ impl Both {
                 self.model.upsert_cluster_policy(&policy);
                 self.cluster_policies.insert(policy.metadata.name.clone().unwrap(), *policy);
             }
+            Event::Rules(own, cluster) => {
+                if let Some((policy, rules)) = self.policies.values_mut().next().zip(own.spec) {
+                    policy.spec.as_mut().unwrap().ingress = rules.ingress;
+                    self.model.upsert_policy(policy);
+                }
+                if let Some(policy) = self.cluster_policies.values_mut().next() {
+                    policy.spec.egress = cluster.spec.egress;
+                    self.model.upsert_cluster_policy(policy);
+                }
+            }
             Event::NoClusterPolicy(number) => {
                 self.model.remove_cluster_policy(&format!("c{number}"));
                 self.cluster_policies.remove(&format!("c{number}"));
@@ -232,8 +254,10 @@ impl Both {
         }
     }
 
-    fn check(&self) {
-        let cluster = self.cluster();
+    fn check(&self, audits: bool) {
+        let mut cluster = self.cluster();
+        cluster.policies.retain(|policy| audits || policy.metadata.name.as_deref() != Some("n0"));
+        cluster.cluster_policies.retain(|policy| audits || policy.metadata.name.as_deref() != Some("c0"));
         let outside = address(15);
         let mut parties: Vec<Party<'_>> =
             self.pods.iter().map(|(number, pod)| Party { address: address(*number), pod: Some(pod) }).collect();
@@ -243,7 +267,7 @@ impl Both {
                 for (protocol, proto) in [("TCP", 6), ("UDP", 17), ("SCTP", 132), ("ICMP", 1)] {
                     for port in if proto == 1 { vec![0] } else { vec![79, 80, 81] } {
                         let wanted = allowed(&cluster, *from, *to, Target { protocol, port });
-                        let found = verdict(self.model.state(), from.address, to.address, proto, port);
+                        let found = verdict_in(self.model.state(), audits, (from.address, to.address, proto, port));
                         assert_eq!(found, wanted, "{} to {}:{port}/{protocol}", from.address, to.address);
                     }
                 }
@@ -270,7 +294,8 @@ proptest! {
         for event in events {
             both.take(event);
         }
-        both.check();
+        both.check(false);
+        both.check(true);
         prop_assert_eq!(&both.followed, both.model.state());
     }
 

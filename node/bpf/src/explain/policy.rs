@@ -47,6 +47,10 @@ impl Explainer<'_> {
         if let Some(rule) = passed {
             decision = format!("passed by {}; {decision}", text(rule)?);
         }
+        let audited = self.kernel.denying_rule((ends.source.ip(), ends.destination, ends.proto), is_ingress, true)?;
+        if let Some(rule) = audited.filter(|_| first.allows()) {
+            decision = format!("{decision}; audit: would be denied by {rule}");
+        }
         let has = |row: &PolicyRow, rule: PolicyRule| rule.policy != 0 && (row.admin == rule || row.other == rule);
         let used = rows.iter().filter(|(_, row)| passed.into_iter().chain([decider]).any(|rule| has(row, rule)));
         let entries = used.map(|(key, row)| super::entry(POLICY.name, key, row)).collect();
@@ -57,7 +61,7 @@ impl Explainer<'_> {
 
     /// The rule that denies a packet, or else the NetworkPolicies that isolate its pod.
     pub(super) fn denying(&self, ends: &Ends, is_ingress: bool) -> Result<Vec<String>, Error> {
-        match self.kernel.denying_rule(ends.source.ip(), ends.destination, ends.proto, is_ingress)? {
+        match self.kernel.denying_rule((ends.source.ip(), ends.destination, ends.proto), is_ingress, false)? {
             Some(rule) => Ok(vec![rule]),
             None => self.policies(if is_ingress { ends.destination } else { ends.source }.ip(), is_ingress),
         }

@@ -65,6 +65,14 @@ fn cluster_policies_decide_around_network_policies() -> Result<()> {
     set("admin", "Admin", from_clients("Deny"))?;
     connects(false)?;
     assert!(fleet.net(&nodes[0], &["policy", "get", "admin"])?.contains("Admin:admin ingress[0]"));
+    fleet.kubectl(&["annotate", "cnp", "admin", "network.skep.io/audit=true"])?;
+    fleet.skep(&["net", "wait", "cnp", "admin"])?;
+    connects(true)?;
+    assert!(explain(&server)?.contains("audit: would be denied by Admin:admin ingress[0]"));
+    fleet.kubectl(&["annotate", "--overwrite", "cnp", "admin", "network.skep.io/audit=yes"])?;
+    test.wait_for(&["events", "--field-selector=reason=InvalidAnnotation"], |text| {
+        text.contains("must be true or false")
+    })?;
     set("admin", "Admin", from_clients("Pass"))?;
     connects(true)?;
 

@@ -18,7 +18,7 @@ const NODE_POLICY_PEERS_MAX: u64 = 1 << 18;
 /// The rows that the NetworkPolicies of one namespace have on a node: selected identities on the
 /// node, times the identities, namespaces and address blocks that peers match, times ports. A port
 /// range takes up to 30 rows. Beyond the limit, the largest policies allow nothing on that node and
-/// get an Event.
+/// get an Event. A pod with a policy in audit mode has each row twice, which is not counted.
 #[doc(alias = "limit")]
 pub(crate) const NAMESPACE_POLICY_ROWS_MAX: u64 = 1 << 19;
 /// The rows that the NetworkPolicies of all namespaces have on a node. Beyond the limit, the

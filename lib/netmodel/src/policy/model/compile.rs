@@ -1,7 +1,6 @@
 //! Compiles policies to rows.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 
 use super::{Dirty, PolicyModel, Subject};
 use crate::policy::group::Peer;
@@ -9,8 +8,15 @@ use crate::policy::parse::{Policy, PolicyRule};
 use crate::policy::{Direction, Enforcement, Ports, Row, RowKey, Rule, Tier};
 use crate::{ANY_POD, ANYONE, ObjectName};
 
-/// Each changed peer costs a pass over all rules. With more of them, one full pass is cheaper.
+/// Each changed peer costs a pass over all groups. With more of them, one full pass is cheaper.
 const SINGLE_PEERS: usize = 16;
+
+/// The directions, and whether the rows include the policies in audit mode.
+const TABLES: [(Direction, bool); 4] =
+    [(Direction::Ingress, false), (Direction::Ingress, true), (Direction::Egress, false), (Direction::Egress, true)];
+
+/// A peer, and the policies that may have rules for it; `None` for all.
+type Only<'a> = (u32, Option<&'a BTreeSet<ObjectName>>);
 
 impl PolicyModel {
     /// Updates the rows of every changed identity.
@@ -19,10 +25,14 @@ impl PolicyModel {
             return;
         }
         self.admit_rows();
+        let mut users = BTreeMap::new();
         for (subject, dirty) in std::mem::take(&mut self.dirty) {
             match dirty {
                 Dirty::Peers(peers) if peers.len() <= SINGLE_PEERS => {
-                    peers.into_iter().for_each(|peer| self.compile_rows(subject, Some(peer)));
+                    for peer in peers {
+                        let users = users.entry(peer).or_insert_with(|| self.users_of(peer));
+                        self.compile_rows(subject, Some((peer, users.as_ref())));
+                    }
                 }
                 Dirty::All | Dirty::Peers(_) => self.compile_rows(subject, None),
             }
@@ -30,19 +40,35 @@ impl PolicyModel {
         }
     }
 
-    /// The rows of an identity, or only those with one peer.
-    fn compile_rows(&mut self, subject: u32, only: Option<u32>) {
-        let wanted = self.wanted(subject, only);
-        let held: Vec<RowKey> = match only {
-            None => self.held(subject, Direction::Ingress, 0, Direction::Egress, u32::MAX),
-            Some(peer) => {
-                let mut held = self.held(subject, Direction::Ingress, peer, Direction::Ingress, peer);
-                held.extend(self.held(subject, Direction::Egress, peer, Direction::Egress, peer));
-                held
+    /// The policies with a group that has a peer. `None` for a wildcard, which is in no group.
+    fn users_of(&self, peer: u32) -> Option<BTreeSet<ObjectName>> {
+        let groups = self.groups.values().filter(|group| group.members.contains(&peer));
+        (peer > ANY_POD).then(|| groups.flat_map(|group| group.users.keys().cloned()).collect())
+    }
+
+    /// The peers of the rules that differ between two versions of a policy.
+    pub(super) fn changed_peers(&self, old: &Policy, new: &Policy) -> BTreeSet<u32> {
+        let mut peers = BTreeSet::new();
+        for (old, new) in [(&old.ingress, &new.ingress), (&old.egress, &new.egress)] {
+            let pairs = (0..old.len().max(new.len())).map(|index| [old.get(index), new.get(index)]);
+            for rule in pairs.filter(|[old, new]| old != new).flatten().flatten() {
+                for list in [&rule.peers, &rule.named_peers] {
+                    self.each_peer(list, None, |peer| peers.extend([peer]));
+                }
             }
-        };
-        for key in held {
-            if !wanted.contains_key(&key) {
+        }
+        peers
+    }
+
+    /// The rows of an identity, or only those with one peer.
+    fn compile_rows(&mut self, subject: u32, only: Option<Only<'_>>) {
+        let wanted = self.wanted(subject, only);
+        let (first, last) = only.map_or((0, u32::MAX), |(peer, _)| (peer, peer));
+        for (direction, is_audit) in TABLES {
+            let key = |peer, ports| RowKey { subject, direction, is_audit, peer, ports };
+            let range = key(first, Ports::ANY)..=key(last, Ports { proto: u8::MAX, port: u16::MAX, bits: u8::MAX });
+            let held = self.tables.state.rows.range(range).map(|(key, _)| *key);
+            for key in held.filter(|key| !wanted.contains_key(key)).collect::<Vec<_>>() {
                 self.tables.set_row(key, None);
             }
         }
@@ -51,29 +77,33 @@ impl PolicyModel {
         }
     }
 
-    fn held(&self, subject: u32, from: Direction, first: u32, to: Direction, last: u32) -> Vec<RowKey> {
-        let low = RowKey { subject, direction: from, peer: first, ports: Ports { proto: 0, port: 0, bits: 0 } };
-        let high =
-            RowKey { subject, direction: to, peer: last, ports: Ports { proto: 255, port: u16::MAX, bits: 255 } };
-        let range = (Bound::Included(low), Bound::Included(high));
-        self.tables.state.rows.range(range).map(|(key, _)| *key).collect()
-    }
-
-    fn wanted(&self, subject: u32, only: Option<u32>) -> BTreeMap<RowKey, Row> {
+    fn wanted(&self, subject: u32, only: Option<Only<'_>>) -> BTreeMap<RowKey, Row> {
         let mut rows = BTreeMap::<RowKey, Row>::new();
         let Some((held, identity)) = self.subjects.get(&subject).zip(self.identities.get(&subject)) else {
             return rows;
         };
-        for direction in [Direction::Ingress, Direction::Egress] {
-            let mut add =
-                |peer, ports, rule| rows.entry(RowKey { subject, direction, peer, ports }).or_default().add(rule);
-            let is_isolated = self.isolating(held, direction).next().is_some();
-            // Also without any policy: the endpoint's flags are set before its rows are committed.
-            if !is_isolated && only.is_none() {
-                add(ANYONE, Ports::ANY, Rule::DEFAULT);
+        let (only, users) = only.unzip();
+        let selecting: Vec<_> = held.policies.iter().filter_map(|name| self.policies.get_key_value(name)).collect();
+        for (direction, is_audit) in TABLES {
+            let applies = |policy: &Policy| policy.enforced.is(direction) && (is_audit || !policy.is_audit);
+            let entries = selecting.iter().copied().filter(|(_, entry)| applies(&entry.policy));
+            if is_audit && !entries.clone().any(|(_, entry)| entry.policy.is_audit) {
+                continue;
             }
-            let entries = held.policies.iter().filter_map(|name| self.policies.get(name));
-            for entry in entries.filter(|entry| !is_isolated || entry.policy.tier != Tier::Baseline) {
+            let key = |peer, ports| RowKey { subject, direction, is_audit, peer, ports };
+            let mut add = |peer, ports, rule| rows.entry(key(peer, ports)).or_default().add(rule);
+            let isolating = entries.clone().map(|(_, entry)| entry).find(|it| it.policy.tier == Tier::NetworkPolicy);
+            let default = match isolating {
+                // Also without any policy: the endpoint's flags are set before its rows are committed.
+                None => Some(Rule::DEFAULT),
+                // Programs audit only if they find a row for any peer.
+                Some(entry) => is_audit.then_some(Rule { policy: entry.id, ..Rule::ISOLATED }),
+            };
+            if let Some(rule) = default.filter(|_| only.is_none_or(|peer| peer == ANYONE)) {
+                add(ANYONE, Ports::ANY, rule);
+            }
+            let entries = entries.filter(|(name, _)| users.flatten().is_none_or(|users| users.contains(*name)));
+            for (_, entry) in entries.filter(|(_, entry)| isolating.is_none() || entry.policy.tier != Tier::Baseline) {
                 let closed = entry.closed_in.contains(&identity.key.namespace).then(|| entry.policy.closed());
                 let Policy { tier, priority, ingress, egress, .. } = closed.as_ref().unwrap_or(&entry.policy);
                 for (index, rule) in if direction == Direction::Ingress { ingress } else { egress }.iter().enumerate() {
@@ -164,8 +194,7 @@ fn inherit(rows: &mut BTreeMap<RowKey, Row>) {
     let mut wider: Vec<(RowKey, Row)> = Vec::new();
     for (key, row) in rows {
         let contains = |wide: &RowKey| {
-            (wide.direction, wide.peer) == (key.direction, key.peer)
-                && wide.ports.contains(key.ports.proto, key.ports.port)
+            RowKey { ports: key.ports, ..*wide } == *key && wide.ports.contains(key.ports.proto, key.ports.port)
         };
         while wider.pop_if(|(wide, _)| !contains(wide)).is_some() {}
         wider.last().into_iter().flat_map(|(_, wide)| wide.rules()).for_each(|rule| row.add(rule));

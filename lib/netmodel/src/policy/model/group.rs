@@ -164,7 +164,7 @@ impl PolicyModel {
     }
 
     /// Marks the rows with a peer as changed, for all identities that these policies select.
-    fn mark_users(&mut self, policies: Vec<ObjectName>, peer: u32) {
+    pub(super) fn mark_users(&mut self, policies: Vec<ObjectName>, peer: u32) {
         let policies: BTreeSet<ObjectName> = policies.into_iter().collect();
         if policies.is_empty() {
             return;

@@ -1,6 +1,6 @@
 //! Decodes ClusterNetworkPolicies.
 
-use super::{Policy, PolicyRule, parse_net};
+use super::{Policy, PolicyRule, is_audit, parse_net};
 use crate::identity::PROTOCOLS;
 use crate::policy::cluster::{ClusterPeer, ClusterRule, ProtocolMatch};
 use crate::policy::group::{GroupKey, Peer, Scope};
@@ -26,6 +26,7 @@ pub(crate) fn parse_cluster(
         _ => return None,
     };
     let (namespaces, pods) = selectors(&spec.subject)?;
+    let is_audit = is_audit("ClusterNetworkPolicy", &policy.metadata, name, problems);
     let mut rules = |direction: Direction, rules: &[ClusterRule]| {
         let parse = |(index, rule): (usize, &ClusterRule)| {
             parse_rule(rule, direction).unwrap_or_else(|field| {
@@ -41,6 +42,7 @@ pub(crate) fn parse_cluster(
     Some(Policy {
         subjects: PodGroup { scope: Scope::Selected(namespaces), pods },
         tier,
+        is_audit,
         priority: spec.priority.clamp(0, PRIORITY_MAX.into()) as u16,
         enforced: Enforcement { ingress: !spec.ingress.is_empty(), egress: !spec.egress.is_empty() },
         ingress: rules(Direction::Ingress, &spec.ingress),

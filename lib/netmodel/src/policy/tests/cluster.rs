@@ -38,7 +38,10 @@ pub(super) fn policy() -> impl Strategy<Value = ClusterNetworkPolicy> {
     parts.prop_map(|(number, tier, priority, subject, ingress, egress)| {
         let spec =
             json!({"tier": tier, "priority": priority, "subject": subject, "ingress": ingress, "egress": egress});
-        serde_json::from_value(json!({"metadata": {"name": format!("c{number}")}, "spec": spec})).unwrap()
+        serde_json::from_value(
+            json!({"metadata": {"name": format!("c{number}"), "annotations": audit(number)}, "spec": spec}),
+        )
+        .unwrap()
     })
 }
 

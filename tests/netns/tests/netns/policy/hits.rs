@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use serde_json::json;
 use skep_abi::{Metric, REASON_ALLOWED};
-use skep_bpf::{FLOW_DECIDED, FLOW_DROPPED, FlowWatch};
-use skep_netns::call_tcp;
+use skep_bpf::{FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FlowWatch};
+use skep_netmodel::AUDIT;
+use skep_netns::{call_tcp, counter};
 
 use super::Stage;
 use crate::events::{ip, next, watch};
@@ -55,4 +56,22 @@ fn rules_count_their_look_ups_and_drops_are_reported() {
     stage.set_policy("x", "web", &json!({"podSelector": {}, "ingress": [{}]}));
     stage.write();
     assert_eq!(hits(&stage).into_values().collect::<Vec<_>>(), [0]);
+}
+
+#[test]
+fn a_policy_in_audit_mode_reports_what_it_would_deny() {
+    let mut stage = Stage::new();
+    let spec = json!({"podSelector": {}, "ingress": [{"ports": [{"port": 80}]}]});
+    let metadata = json!({"namespace": "x", "name": "web", "annotations": {AUDIT: "true"}});
+    stage.model.upsert_policy(&serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap());
+    stage.write();
+    let mut events = watch(&stage.world, &[FlowWatch { verdicts: FLOW_AUDITED.into(), ..FlowWatch::default() }]);
+    for port in [80, 81] {
+        call_tcp(&stage.world.pods[1].netns, SocketAddrV4::new(stage.address("x", "a"), port)).unwrap();
+    }
+    let event = next(&mut events, |_| true);
+    assert_eq!((event.dst_port.get(), event.reason), (81, Metric::DropIngressPolicy as u32));
+    assert_eq!(hits(&stage), [("x/web".to_owned(), 1), ("x/web ingress[0]".to_owned(), 1)].into());
+    assert_eq!(counter(&stage.world, Metric::PolicyAudited), 1);
+    assert!(stage.check("the reference has no policy").values().all(|reached| *reached));
 }
