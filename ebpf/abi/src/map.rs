@@ -210,8 +210,8 @@ pub const POLICY: MapSpec =
     map::<PolicyPrefix, Versioned<PolicyRow>>("POLICY", MapKind::LpmTrie, F_NO_PREALLOC, size::POLICY);
 /// The last committed transaction of `IDENTITIES`, `BLOCKS` and `POLICY`.
 pub const POLICY_VERSION: MapSpec = map::<u32, u64>("POLICY_VERSION", MapKind::Array, 0, 1);
-/// Peer ids of the `domainNames` in policies, by their lower-case text without a final dot. Only the
-/// DNS server reads it.
+/// Peer ids of the `domainNames` in policies, by their lower-case text without a final dot. Only
+/// the DNS server reads it.
 pub const DOMAINS: MapSpec = map::<Name, u32>("DOMAINS", MapKind::Hash, F_NO_PREALLOC, size::DOMAINS);
 /// The addresses that pods have got for names in `DOMAINS`. The DNS server writes it.
 pub const RESOLVED: MapSpec = map::<ResolvedKey, Resolved>("RESOLVED", MapKind::Hash, F_NO_PREALLOC, size::RESOLVED);

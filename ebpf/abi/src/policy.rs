@@ -16,8 +16,8 @@ pub const PEER_ANY_POD: u32 = 1;
 pub const POLICY_INGRESS: u8 = 0;
 /// Direction of [`PolicyKey::direction`]: connections by the subject.
 pub const POLICY_EGRESS: u8 = 1;
-/// Flag of [`PolicyKey::direction`]: the row is as if the policies in audit mode were enforced. Only
-/// subjects of such a policy have these rows, and then always one for [`PEER_ANYONE`].
+/// Flag of [`PolicyKey::direction`]: the row is as if the policies in audit mode were enforced.
+/// Only subjects of such a policy have these rows, and then always one for [`PEER_ANYONE`].
 pub const POLICY_AUDIT: u8 = 1 << 1;
 
 /// [`PolicyRule::action`]: the traffic passes.

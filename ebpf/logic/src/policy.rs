@@ -324,8 +324,8 @@ fn passes<T: Policies>(tables: &T, search: &mut Search, direction: u8, own: &Ip,
 }
 
 /// Whether the first matching rules allow the traffic, whose direction, protocol and port are in
-/// `search`. The peer matches as anyone, as any pod, and by its namespace, its identity, its address
-/// blocks and its domain names.
+/// `search`. The peer matches as anyone, as any pod, and by its namespace, its identity, its
+/// address blocks and its domain names.
 #[inline(always)]
 pub fn allows<T: Policies>(tables: &T, search: &mut Search, own: &Ip, other: &Ip) -> bool {
     (search.row.key.subject, search.found) = (tables.peer(own, search).identity, PolicyRow::default());

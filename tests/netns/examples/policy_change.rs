@@ -58,8 +58,8 @@ fn main() {
     assert_eq!(world.datapath().inspect().verify_policy(model.state()).expect("read the tables"), []);
 }
 
-/// Changes one rule of ClusterNetworkPolicies that all select all pods, in turns with nftables, which
-/// loads the same rules as one ordered chain.
+/// Changes one rule of ClusterNetworkPolicies that all select all pods, in turns with nftables,
+/// which loads the same rules as one ordered chain.
 fn cluster_policies(world: &World, model: &mut PolicyModel, [pods, policies]: [usize; 2]) {
     model.replace_cluster_policies((0..policies).map(|number| Box::new(cluster_policy(number, 80))));
     change(world, model, |_| ());

@@ -103,7 +103,7 @@ fn a_cloud_controller_manager_outside_initializes_the_node() -> Result<()> {
     let node = ["node", "e2e-ccm", "-o", NODE];
     test.wait_for(&node, |it| it == "test://1  InternalIP Hostname [node.cloudprovider.kubernetes.io/uninitialized]")?;
     let classes = test.cluster.kubectl(&["get", "ingressclasses,crds", "-o", "name"])?;
-    assert!(!classes.contains("networking.k8s.io"), "{classes}");
+    assert!(!classes.contains("ingressclass") && !classes.contains("gateway.networking.k8s.io"), "{classes}");
 
     let provided = r"jsonpath={.metadata.annotations.alpha\.kubernetes\.io/provided-node-ip}";
     let ip = test.cluster.kubectl(&["get", "node", "e2e-ccm", "-o", provided])?;

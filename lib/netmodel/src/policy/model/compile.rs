@@ -94,7 +94,8 @@ impl PolicyModel {
             let mut add = |peer, ports, rule| rows.entry(key(peer, ports)).or_default().add(rule);
             let isolating = entries.clone().map(|(_, entry)| entry).find(|it| it.policy.tier == Tier::NetworkPolicy);
             let default = match isolating {
-                // Also without any policy: the endpoint's flags are set before its rows are committed.
+                // Also without any policy: the endpoint's flags are set before its rows are
+                // committed.
                 None => Some(Rule::DEFAULT),
                 // Programs audit only if they find a row for any peer.
                 Some(entry) => is_audit.then_some(Rule { policy: entry.id, ..Rule::ISOLATED }),

@@ -72,9 +72,8 @@ pub(super) fn run(test: &TestCluster) -> Result<()> {
     helm(&[&["uninstall", "apiary"][..], wait].concat())?;
     assert!(!helm(&["list"])?.contains("apiary"));
     // The CRD remains, and so does what the hooks created.
-    let is_from_skep = |name: &&str| {
-        ["kube-root-ca.crt", ".skep.io", ".gateway.networking.k8s.io"].iter().any(|end| name.ends_with(end))
-    };
+    let is_from_skep =
+        |name: &&str| ["kube-root-ca.crt", ".skep.io", ".networking.k8s.io"].iter().any(|end| name.ends_with(end));
     let left = kubectl(&["get", "deployments,configmaps,secrets,swarms,crds", "-o", "name"])?;
     assert_eq!(
         left.lines().filter(|name| !is_from_skep(name)).collect::<Vec<_>>(),

@@ -163,7 +163,8 @@ fn an_update_changes_no_verdict_that_both_states_share() {
             };
             let check = || {
                 scope.spawn(write);
-                // The stride mixes peers and ports, because an update is shorter than a whole round.
+                // The stride mixes peers and ports, because an update is shorter than a whole
+                // round.
                 let mixed = shared.iter().cycle().step_by(101).take_while(|_| !is_written.load(Ordering::Relaxed));
                 mixed
                     .zip(&mut ports)
