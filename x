@@ -30,7 +30,7 @@ conformance_packages="curl bind9-dnsutils netcat-openbsd openssl wget"
 # The cross compiler and the emulator are for the architecture that this machine does not have.
 if [ "$(uname -m)" = aarch64 ]; then foreign=x86-64; else foreign=aarch64; fi
 cross_packages="g++-$foreign-linux-gnu qemu-user-static"
-vm_packages="qemu-system-x86 qemu-system-arm qemu-user-static mmdebstrap e2fsprogs openssh-client curl dnsmasq-base"
+vm_packages="qemu-system-x86 qemu-system-arm qemu-user-static mmdebstrap e2fsprogs openssh-client curl dnsmasq-base tcpdump"
 # The eBPF toolchain. Only needed to change the programs: the repository has the built objects.
 ebpf_packages="rustc-web cargo-web libstd-rust-web-dev-bpf llvm-22-dev libpolly-22-dev"
 # For the dashboard's browser tests, and for booting systemd in namespaces. Other hosts may skip these tests.

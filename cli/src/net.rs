@@ -12,6 +12,7 @@ mod jsonpath;
 mod live;
 mod output;
 mod policy;
+mod preview;
 mod remote;
 mod source;
 mod table;
@@ -59,6 +60,8 @@ Examples:
   skep net ipcache get 10.42.1.7              which node has an address
   skep net route list
   skep net policy get default/web             rules of a policy, or for a pod's address
+  skep net policy preview -f deny.yaml        the connections that new policies would deny
+  skep net policy suggest -n shop             policies for the connections that were seen
   skep net ct get 10.42.0.7
   skep net nat stats                          source port usage
   skep net verify --repair                    show differences, and repair them after confirmation
@@ -83,8 +86,8 @@ pub(crate) struct NetArgs {
     /// Query another node through the API server. Requires access to `nodes/proxy`.
     #[arg(long, global = true, value_name = "NAME", conflicts_with = "name")]
     node: Option<String>,
-    /// The kubeconfig for --node, wait, lag and service history [default: the one that kubectl
-    /// uses].
+    /// The kubeconfig for --node, and for commands that ask the API server [default: the one that
+    /// kubectl uses].
     #[arg(long, global = true, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
     /// The output format: table, wide, json, yaml, or jsonpath=TEMPLATE as for kubectl.
@@ -130,6 +133,8 @@ enum Noun {
     /// BGP sessions, and the load balancer addresses that they announce.
     #[command(subcommand)]
     Bgp(List),
+    /// WireGuard peers: the state of the traffic to each node, and its last handshake.
+    Encryption,
     /// Neighbour table: the MAC addresses of other hosts.
     #[command(subcommand)]
     Neigh(List),
@@ -141,9 +146,9 @@ enum Noun {
     Prog(Prog),
     /// Datapath configuration.
     Config,
-    /// Policy: the rules that allow, deny or pass connections of this node's pods.
+    /// Policy: the rules that allow, deny or pass connections of this node and its pods.
     #[command(subcommand)]
-    Policy(Lookup),
+    Policy(Policy),
     /// Identities: the IDs that policies use for pods and address blocks.
     #[command(subcommand, visible_alias = "id")]
     Identity(Lookup),
@@ -153,7 +158,7 @@ enum Noun {
     /// Connection tracking: the connections of pods that a policy selects.
     #[command(subcommand)]
     Ct(Lookup),
-    /// Stream connections, refusals and drops until interrupted.
+    /// Stream connections, refusals and drops until interrupted, or show the recent ones.
     Flows(FlowsArgs),
     /// Capture the packets of a pod, a Service or an address on this node as pcapng, before and
     /// after translation. Each packet's comment has the program's verdict.
@@ -199,6 +204,17 @@ enum Lookup {
         /// The name, address or ID to look up.
         target: String,
     },
+}
+
+#[derive(Subcommand)]
+enum Policy {
+    #[command(flatten)]
+    Rules(Lookup),
+    /// List the open and recent connections that the policies in files would deny. Changes nothing.
+    /// Exits with 1 if there are any.
+    Preview(preview::PreviewArgs),
+    /// Print the least NetworkPolicies that allow the open and recent connections of a namespace.
+    Suggest(preview::SuggestArgs),
 }
 
 #[derive(Subcommand)]
@@ -294,12 +310,17 @@ async fn answer(args: NetArgs) -> Result<ExitCode> {
     if let Noun::Flows(flows) = &args.noun
         && flows.cluster
     {
-        let nodes = RemoteNode::flows_of_all(args.kubeconfig.as_deref(), &out.flows(&flows.verdict)).await?;
-        return flows::merge(nodes, &out).await;
+        let nodes = RemoteNode::flows_of_all(args.kubeconfig.as_deref(), &flows.request(&out)).await?;
+        return match flows.since {
+            Some(_) => flows::history(nodes.into_iter().map(|(_, batches)| batches), true, &out).await,
+            None => flows::merge(nodes, &out).await,
+        };
     }
     let (kubeconfig, mut source) = (args.kubeconfig.as_deref(), None);
     let mut once = async || match &args.noun {
         Noun::Wait(wait) => cluster::wait(kubeconfig, &out, wait).await,
+        Noun::Policy(Policy::Preview(args)) => preview::preview(kubeconfig, &out, args).await,
+        Noun::Policy(Policy::Suggest(args)) => preview::suggest(kubeconfig, &out, args).await,
         Noun::Lag => cluster::lag(kubeconfig, &out).await,
         Noun::Service(Service::History { target }) => cluster::history(kubeconfig, &out, target).await,
         noun => {
@@ -325,7 +346,10 @@ async fn answer(args: NetArgs) -> Result<ExitCode> {
 
 async fn show(source: &mut Source, out: &Printer, noun: &Noun, kubeconfig: Option<&Path>) -> Result<ExitCode> {
     match noun {
-        Noun::Wait(_) | Noun::Lag | Noun::Service(Service::History { .. }) => unreachable!("these need no node"),
+        Noun::Wait(_)
+        | Noun::Lag
+        | Noun::Service(Service::History { .. })
+        | Noun::Policy(Policy::Preview(_) | Policy::Suggest(_)) => unreachable!("these need no node"),
         Noun::Status => out.one(&source.status().await?, table::status),
         Noun::Service(Service::List) => out.rows(&source.services(out.is_table()).await?, table::services),
         Noun::Service(Service::Stats) => {
@@ -370,6 +394,7 @@ async fn show(source: &mut Source, out: &Printer, noun: &Noun, kubeconfig: Optio
         }
         Noun::Route(List::List) => out.rows(&source.routes().await?, table::routes),
         Noun::Bgp(List::List) => out.rows(&source.get::<Vec<v1::BgpSession>>("bgp", &[]).await?, table::sessions),
+        Noun::Encryption => out.rows(&source.get::<Vec<_>>("encryption", &[]).await?, table::encryption),
         Noun::Neigh(List::List) => out.rows(&source.get::<Vec<v1::Neighbour>>("neigh", &[]).await?, table::neighbours),
         Noun::Map(Map::List) => out.rows(&source.maps().await?, table::maps),
         Noun::Map(Map::Get { map }) => {
@@ -383,8 +408,8 @@ async fn show(source: &mut Source, out: &Printer, noun: &Noun, kubeconfig: Optio
             out.rows(&rows, table::program_stats)
         }
         Noun::Config => out.one(&source.get("config", &[]).await?, table::config),
-        Noun::Policy(Lookup::List) => out.rows(&source.policy().await?, policy::rows),
-        Noun::Policy(Lookup::Get { target }) => {
+        Noun::Policy(Policy::Rules(Lookup::List)) => out.rows(&source.policy().await?, policy::rows),
+        Noun::Policy(Policy::Rules(Lookup::Get { target })) => {
             let identities = source.identities().await?;
             let found = policy::find_rows(source.policy().await?, &identities, target);
             print_found(out, "policy", target, &found, policy::rows)
@@ -404,7 +429,10 @@ async fn show(source: &mut Source, out: &Printer, noun: &Noun, kubeconfig: Optio
             let found = policy::find_flows(source.flows().await?, target);
             print_found(out, "ct", target, &found, policy::flows)
         }
-        Noun::Flows(flows) => flows::follow(source.watch_flows(out.flows(&flows.verdict)).await?, out).await,
+        Noun::Flows(flows) => match (source.watch_flows(flows.request(out)).await?, flows.since) {
+            (batches, Some(_)) => flows::history([batches], false, out).await,
+            (batches, None) => flows::follow(batches, out).await,
+        },
         Noun::Capture(args) => capture::run(source, out.filter(), args).await,
         Noun::Drops => out.rows(&read::drops(source.status().await?), policy::drops),
         Noun::Explain(connection) if connection.live => live::follow(source, connection, out, kubeconfig).await,

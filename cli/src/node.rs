@@ -162,7 +162,11 @@ impl Args {
     pub(crate) fn options(&self) -> Result<skep_noded::Options> {
         let name = self.name()?;
         let state_dir = self.state_dir.clone().unwrap_or_else(|| default_state_dir(&name));
-        self.node.options(&name, state_dir, &self.service_cidr)
+        let mut options = self.node.options(&name, state_dir, &self.service_cidr)?;
+        // A load balancer may have another port than the servers.
+        let urls = self.servers.iter().filter_map(|server| server.parse::<http::Uri>().ok());
+        options.failsafe_ports.extend(urls.map(|url| url.port_u16().unwrap_or(443)));
+        Ok(options)
     }
 
     /// Returns the options for joining the cluster.

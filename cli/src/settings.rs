@@ -13,6 +13,7 @@ use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use nix::sched::{CloneFlags, setns, unshare};
 use skep_noded::{Signal, Threshold, ThresholdError};
+use skep_observe::FlowExport;
 use skep_server::PodRange;
 use tokio::net::TcpSocket;
 
@@ -154,7 +155,7 @@ impl Audit {
     fn options(&self) -> Option<skep_server::AuditOptions> {
         Some(skep_server::AuditOptions {
             policy: self.audit_policy_file.clone()?,
-            log: self.audit_log_path.clone().map(|path| skep_server::AuditLogFile {
+            log: self.audit_log_path.clone().map(|path| skep_telemetry::LogFileOptions {
                 path,
                 size_max_mb: self.audit_log_maxsize,
                 backups_max: self.audit_log_maxbackup,
@@ -337,6 +338,23 @@ pub(crate) struct Node {
     /// Routing mode for pods on other nodes: native (direct routes) or vxlan (tunnel).
     #[arg(long, default_value_t = skep_noded::RoutingMode::Native)]
     routing: skep_noded::RoutingMode,
+    /// Encryption of pods' traffic between nodes: none, wireguard, or wireguard-permissive, which
+    /// also talks to nodes without it, to turn it on in a running cluster.
+    #[arg(long, default_value_t = skep_noded::Encryption::None, value_name = "MODE")]
+    encryption: skep_noded::Encryption,
+    /// TCP ports that no NodeNetworkPolicy closes, besides 22 and the cluster's own.
+    #[arg(long, value_delimiter = ',', value_name = "PORT,…")]
+    failsafe_ports: Vec<u16>,
+    /// Append flow events to this file as JSON lines. It is rotated at 100 MiB.
+    #[arg(long, value_name = "FILE")]
+    flow_export_file: Option<PathBuf>,
+    /// Send flow events to this collector, as OTLP logs over gRPC without TLS.
+    #[arg(long, value_name = "HOST:PORT", value_parser = FlowExport::parse_collector)]
+    flow_export_otlp: Option<tonic::transport::Endpoint>,
+    /// Export only some flows, e.g. verdict=dropped,refused&port=443. The keys are verdict, pod,
+    /// service and port.
+    #[arg(long, value_name = "FILTER", value_parser = FlowExport::parse_filter)]
+    flow_export_filter: Option<skep_observe::v1::WatchFlowsRequest>,
     /// XDP mode for forwarding external traffic to backends on other nodes: native (in the driver),
     /// off (at tcx), or auto (native if the drivers support it and there is no tunnel).
     #[arg(long, default_value_t = skep_noded::Xdp::Auto, value_name = "MODE")]
@@ -545,6 +563,13 @@ impl Node {
             serve_host: self.serve_host,
             host_paths: self.host_paths,
             routing: self.routing,
+            encryption: self.encryption,
+            failsafe_ports: self.failsafe_ports.clone(),
+            flow_export: FlowExport {
+                file: self.flow_export_file.clone(),
+                otlp: self.flow_export_otlp.clone(),
+                filter: self.flow_export_filter.clone().unwrap_or_default(),
+            },
             xdp: self.xdp,
             service_translation: self.service_translation,
             netkit: self.netkit,

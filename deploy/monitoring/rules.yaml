@@ -110,7 +110,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the map {{ $labels.map }} on node {{ $labels.node }} is in use."
       - alert: PacketsDropped
-        expr: node:skep_drops_total:rate5m{reason!~"ingress_policy|egress_policy|source|no_backend|not_unicast"} > 1
+        expr: node:skep_drops_total:rate5m{reason!~".*_policy|source|no_backend|not_unicast"} > 1
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, Result};
 use skep_cni::{HOST_PREFIX, OVERLAY};
-use skep_noded::{RoutingMode, TUNNEL_PORT};
+use skep_noded::{Encryption, RoutingMode, TUNNEL_PORT, wireguard_ports};
 
 use super::plan::{Consent, Plan};
 use super::{Machine, Record, if_found, lock, output, remove, write};
@@ -38,8 +38,8 @@ enum Verb {
 /// The traffic that a machine must accept.
 #[derive(Default)]
 struct Needs {
-    /// Ports with their protocol. TCP is open to any source. UDP is the tunnel, which is not
-    /// authenticated, and so only open on `uplink`.
+    /// Ports with their protocol. TCP is open to any source. UDP is only open on `uplink`, because
+    /// the tunnel is not authenticated.
     ports: Vec<(u16, &'static str)>,
     /// The interfaces that pods' packets arrive on. A trailing `+` matches any suffix.
     interfaces: Vec<String>,
@@ -132,9 +132,13 @@ impl Needs {
         if let Some(node) = &machine.node {
             needs.ports.push((node.options.kubelet_port, "tcp"));
             needs.interfaces.push(format!("{HOST_PREFIX}+"));
-            if node.options.routing == RoutingMode::Vxlan {
+            if node.options.routing == RoutingMode::Vxlan && node.options.encryption != Encryption::Required {
                 needs.ports.push((TUNNEL_PORT, "udp"));
-                needs.interfaces.push(OVERLAY.to_owned());
+            }
+            needs.interfaces.extend(node.options.network().has_tunnel().then(|| OVERLAY.to_owned()));
+            if node.options.encryption != Encryption::None {
+                needs.ports.extend(wireguard_ports().map(|port| (port, "udp")));
+                needs.interfaces.push("skep-wg+".to_owned());
             }
             needs.uplink = node.options.links.first().cloned().unwrap_or_default();
         } else {

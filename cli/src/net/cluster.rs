@@ -12,7 +12,7 @@ use skep_netstream::report::{HistoryEntry, Lag, NodeLag, PREFIX, Wait};
 use super::{Printer, Text, remote, table};
 
 /// The timeout of one request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Arguments of `skep net wait`.
 #[derive(clap::Args)]
@@ -40,6 +40,9 @@ enum Kind {
     /// A ClusterNetworkPolicy.
     #[value(alias = "cnp")]
     ClusterPolicy,
+    /// A NodeNetworkPolicy.
+    #[value(alias = "nnp")]
+    NodePolicy,
 }
 
 pub(super) async fn lag(kubeconfig: Option<&Path>, out: &Printer) -> Result<ExitCode> {
@@ -57,13 +60,14 @@ pub(super) async fn wait(kubeconfig: Option<&Path>, out: &Printer, args: &WaitAr
     let (client, began) = (remote::client(kubeconfig).await?, Instant::now());
     let mut shown = None;
     let name = match args.kind {
-        Kind::ClusterPolicy => args.target.clone(),
+        Kind::ClusterPolicy | Kind::NodePolicy => args.target.clone(),
         Kind::Service | Kind::Policy => full_name(&client, &args.target)?,
     };
     let (kind, resource) = match args.kind {
         Kind::Service => ("Service", "services"),
         Kind::Policy => ("NetworkPolicy", "networkpolicies"),
         Kind::ClusterPolicy => ("ClusterNetworkPolicy", "clusternetworkpolicies"),
+        Kind::NodePolicy => ("NodeNetworkPolicy", "nodenetworkpolicies"),
     };
     loop {
         let waited: Wait = get(&client, &format!("wait/{resource}/{name}")).await?;
@@ -91,8 +95,11 @@ fn full_name(client: &Client, target: &str) -> Result<String> {
     Ok(format!("{namespace}/{name}"))
 }
 
-async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T> {
-    let request = http::Request::get(format!("/{PREFIX}/{path}")).body(Vec::new())?;
+pub(super) async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T> {
+    send(client, http::Request::get(format!("/{PREFIX}/{path}")).body(Vec::new())?).await
+}
+
+pub(super) async fn send<T: DeserializeOwned>(client: &Client, request: http::Request<Vec<u8>>) -> Result<T> {
     let answer = tokio::time::timeout(REQUEST_TIMEOUT, client.request(request)).await;
     answer.context("the API server is not responding")?.map_err(|error| match error {
         kube::Error::Api(status) if status.message.contains("could not find the requested resource") => {

@@ -41,6 +41,7 @@ impl Filter {
             service: self.service.clone().unwrap_or_default(),
             port: self.port.unwrap_or_default().into(),
             verdict: verdicts.join(","),
+            since_s: 0,
         }
     }
 

@@ -3,9 +3,9 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
-use futures::StreamExt as _;
+use anyhow::{Context as _, Result, bail};
 use futures::stream::{BoxStream, SelectAll, select_all};
+use futures::{StreamExt as _, TryStreamExt as _};
 use skep_observe::v1;
 
 use super::output::Printer;
@@ -16,11 +16,13 @@ pub(super) type Batches = BoxStream<'static, Result<Vec<v1::FlowEvent>>>;
 /// How long an event is buffered to wait for earlier events from other nodes.
 const REORDER_DELAY: Duration = Duration::from_millis(500);
 const INTERVAL: Duration = Duration::from_millis(100);
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(30);
 
 const FLOWS: &str = "\
 Examples:
   skep net flows --service default/web                 clients of a Service, with connect latency
   skep net flows --verdict refused,dropped             failed connections on this node
+  skep net flows --since 10m --verdict dropped         without anybody having watched
   skep net flows --cluster --pod default/web-0 -o json
 
 A connection is reported by the client's node, or by the node where it enters the cluster. Policy drops
@@ -36,10 +38,39 @@ pub(super) struct FlowsArgs {
     /// Only these verdicts: forwarded, refused, dropped, or audited for the connections that a
     /// policy in audit mode would deny.
     #[arg(long, value_delimiter = ',', value_name = "VERDICT")]
-    pub(super) verdict: Vec<String>,
+    verdict: Vec<String>,
+    /// Show what happened in this time, e.g. 10m, and exit. Similar flows share a line.
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
+    pub(super) since: Option<u32>,
     /// Show the flows of all nodes in time order, through the API server.
     #[arg(long, conflicts_with_all = ["node", "name"])]
     pub(super) cluster: bool,
+}
+
+impl FlowsArgs {
+    pub(super) fn request(&self, out: &Printer) -> v1::WatchFlowsRequest {
+        v1::WatchFlowsRequest { since_s: self.since.unwrap_or(0), ..out.flows(&self.verdict) }
+    }
+}
+
+/// Parses a duration into whole seconds, at least 1.
+pub(super) fn seconds(text: &str) -> Result<u32, String> {
+    Ok(crate::settings::duration(text)?.as_secs().clamp(1, u32::MAX.into()) as u32)
+}
+
+/// Prints the histories of nodes in time order.
+///
+/// # Errors
+/// A node fails.
+pub(super) async fn history(
+    nodes: impl IntoIterator<Item = Batches>,
+    with_node: bool,
+    out: &Printer,
+) -> Result<ExitCode> {
+    let events = tokio::time::timeout(HISTORY_TIMEOUT, select_all(nodes).try_concat()).await;
+    let mut events = events.ok().context("timed out: nodes of Skep 0.2 have no flow history")??;
+    events.sort_by(|a, b| a.time.cmp(&b.time));
+    out.lines(&events, |event| line(event, with_node)).map(|_| ExitCode::SUCCESS)
 }
 
 /// Prints the events of one node until the user interrupts.
@@ -156,6 +187,9 @@ fn line(event: &v1::FlowEvent, with_node: bool) -> String {
     }
     if let Some(latency_us) = event.latency_us {
         out.push_str(&format!("  {latency_us} µs"));
+    }
+    if let Some(count) = event.count.filter(|count| *count > 1) {
+        out.push_str(&format!("  {count} times"));
     }
     out
 }

@@ -63,8 +63,14 @@ impl RemoteNode {
     /// # Errors
     /// As for [`RemoteNode::get`], or the node has no such pod or Service.
     pub(super) async fn watch_flows(&self, wanted: &v1::WatchFlowsRequest) -> Result<Batches> {
-        let port = wanted.port.to_string();
-        let query = [("pod", &wanted.pod), ("service", &wanted.service), ("port", &port), ("verdict", &wanted.verdict)];
+        let (port, since) = (wanted.port.to_string(), wanted.since_s.to_string());
+        let query = [
+            ("pod", &wanted.pod),
+            ("service", &wanted.service),
+            ("port", &port),
+            ("verdict", &wanted.verdict),
+            ("since_s", &since),
+        ];
         let request = self.request("flows", &query.map(|(name, value)| (name, value.as_str())))?;
         let lines = tokio::time::timeout(NODE_TIMEOUT, self.client.request_stream(request)).await;
         let lines = lines.ok().with_context(|| format!("node {} is not responding", self.name))?;

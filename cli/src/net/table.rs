@@ -49,6 +49,24 @@ pub(crate) fn table(columns: &[&'static str], rows: impl Iterator<Item = Vec<Str
     Text::Table(columns.to_vec(), rows.collect())
 }
 
+pub(super) fn encryption(rows: &[v1::EncryptionPeer]) -> Text {
+    let row = |one: &v1::EncryptionPeer| {
+        let handshake = one.handshake_age_s.map_or_else(|| "never".to_owned(), |age| format!("{age}s ago"));
+        let (rx, tx) = (one.rx_bytes.to_string(), one.tx_bytes.to_string());
+        vec![
+            or_dash(&one.node),
+            one.state.clone(),
+            or_dash(&one.endpoint),
+            handshake,
+            rx,
+            tx,
+            or_dash(&one.device),
+            or_dash(&one.key),
+        ]
+    };
+    table(&["NODE", "STATE", "ENDPOINT", "HANDSHAKE", "RX-BYTES", "TX-BYTES", "+DEVICE", "+KEY"], rows.iter().map(row))
+}
+
 pub(super) fn service_stats(rows: &[v1::ServiceStats]) -> Text {
     let row = |one: &v1::ServiceStats| {
         let latency = |of: fn(&v1::Latency) -> f64| {

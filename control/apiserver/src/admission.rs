@@ -9,6 +9,7 @@ mod address_lease;
 mod addresses;
 mod certificates;
 mod devices;
+mod dry_run;
 mod grants;
 mod holders;
 mod ingress;
@@ -32,7 +33,7 @@ mod topology;
 mod untyped;
 mod webhook;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use ipnet::IpNet;
@@ -40,6 +41,7 @@ use skep_admission_policy::Reinvocation;
 use skep_registry::{Object, Registry};
 use skep_store::Revision;
 
+pub use self::dry_run::DryRunAdvisor;
 pub(crate) use self::holders::Holders;
 pub(crate) use self::policy::Policies;
 pub(crate) use self::quota::Charges;
@@ -182,6 +184,7 @@ pub(crate) struct Admission {
     quota_locks: quota::QuotaLocks,
     /// Names of the plugins that are turned off.
     disabled: Vec<String>,
+    pub advisor: OnceLock<Weak<dyn DryRunAdvisor>>,
 }
 
 impl Admission {
@@ -216,6 +219,7 @@ impl Admission {
             allocates_pod_cidrs: options.allocates_pod_cidrs,
             pod_ranges: options.pod_ranges.clone(),
             disabled,
+            advisor: OnceLock::new(),
         }
     }
 

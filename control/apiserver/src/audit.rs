@@ -5,7 +5,6 @@
 //! dropped and counted.
 
 mod event;
-mod file;
 mod policy;
 mod record;
 mod webhook;
@@ -16,12 +15,12 @@ use std::sync::{Arc, LazyLock};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use skep_telemetry::LogFile;
 use skep_telemetry::{Component, Counter, Family, Labels};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use self::event::Event;
-use self::file::LogFile;
 use self::policy::Policy;
 use self::webhook::Webhook;
 use crate::cache::Cache;

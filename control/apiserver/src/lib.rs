@@ -65,12 +65,13 @@ mod storage;
 mod task;
 mod write;
 
+pub use admission::DryRunAdvisor;
 pub use authn::jwt::KeyError;
 pub use authz::{Action, Authorizer, Decision, Reason};
 pub use cache::{ChangeFeed, FeedSource, ObjectChange, StoreOverride};
 pub use component::ComponentPort;
 pub use controller::bootstrap::{dns_address, own_address};
-pub use options::{AccessOptions, AuditLogFile, AuditOptions, Error, Options};
+pub use options::{AccessOptions, AuditOptions, Error, Options};
 pub use request::UserInfo;
 pub use response::{Body, BoxError};
 pub use server::{ApiServer, Caller, Site};

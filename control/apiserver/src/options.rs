@@ -102,24 +102,11 @@ pub struct AuditOptions {
     /// The audit `Policy` of `audit.k8s.io/v1`. Reloaded on change.
     pub policy: PathBuf,
     /// A file with a line of JSON for each event.
-    pub log: Option<AuditLogFile>,
+    pub log: Option<skep_telemetry::LogFileOptions>,
     /// The kubeconfig of the audit webhook.
     pub webhook: Option<PathBuf>,
     /// How long events are batched for the webhook.
     pub webhook_wait: Duration,
-}
-
-/// A log file that is rotated.
-#[derive(Clone, Debug)]
-pub struct AuditLogFile {
-    /// The file. `-` means standard output.
-    pub path: PathBuf,
-    /// The size at which the file is rotated, in megabytes.
-    pub size_max_mb: u64,
-    /// How many old files are kept. 0 means all.
-    pub backups_max: usize,
-    /// How long old files are kept, in days. 0 means forever.
-    pub age_max_days: u64,
 }
 
 impl Options {

@@ -210,6 +210,11 @@ impl ApiServer {
         InProcess { server: self.clone(), user: Arc::new(UserInfo::authenticated(user, groups)) }
     }
 
+    /// Asks an advisor about dry runs, for as long as it exists. Only the first call has an effect.
+    pub fn set_advisor(&self, advisor: Weak<dyn crate::admission::DryRunAdvisor>) {
+        self.inner.writer.admission.advisor.get_or_init(|| advisor);
+    }
+
     /// The changes of these resources as one sequence. No authorization applies.
     #[must_use]
     pub fn feed(&self, sources: &[FeedSource]) -> ChangeFeed {

@@ -1,11 +1,11 @@
-//! ClusterNetworkPolicies as nodes get them: a peer that selects nodes is replaced by the addresses
-//! of those, so that no node needs the labels of the others.
+//! ClusterNetworkPolicies and NodeNetworkPolicies as nodes get them: a peer that selects nodes is
+//! replaced by the addresses of those, so that no node needs the labels of the others.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use skep_netmodel::{ClusterNetworkPolicy, ObjectName, PolicyScope};
-use skep_netstream::Streamed as _;
+use skep_netstream::{Streamed as _, hash};
 
 use crate::interest::PolicyRecord;
 use crate::record::{Encoded, Labels};
@@ -15,8 +15,8 @@ pub(crate) type NodePeer = (Labels, Vec<IpAddr>);
 
 #[derive(Default)]
 pub(crate) struct ClusterPolicies {
-    nodes: BTreeMap<String, NodePeer>,
-    /// The policies that have a peer that selects nodes.
+    pub(crate) nodes: BTreeMap<String, NodePeer>,
+    /// The policies whose subject or peer selects nodes.
     selecting: BTreeMap<ObjectName, ClusterNetworkPolicy>,
 }
 
@@ -49,6 +49,9 @@ impl ClusterPolicies {
 
     fn record(&self, name: &ObjectName, policy: &ClusterNetworkPolicy) -> Option<PolicyRecord> {
         let policy = policy.with_nodes(self.nodes.values());
-        Some(PolicyRecord { entry: Encoded::of(&policy.entry())?, scope: PolicyScope::of_cluster(&policy, name)? })
+        let (entry, scope) = (Encoded::of(&policy.entry())?, PolicyScope::of_cluster(&policy, name)?);
+        let nodes = self.nodes.iter().take_while(|_| policy.is_for_nodes());
+        let subjects = nodes.filter(|(_, (labels, _))| policy.has_subject_node(labels));
+        Some(PolicyRecord { entry, scope, subject_nodes: subjects.map(|(name, _)| hash(name)).collect() })
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::{Mutex, Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::interest::NodeId;
-use crate::record::Record;
+use crate::record::{Record, Settings};
 use crate::state::State;
 
 /// The least time between two updates of a node, for each node that follows this server. It bounds
@@ -60,12 +60,12 @@ impl Default for Hub {
 impl Hub {
     /// Builds a new state from the feed, and keeps it up to date. That ends all streams of the
     /// former state. Returns if the store goes back to an earlier revision.
-    pub(crate) async fn ingest(&self, mut feed: ChangeFeed) {
+    pub(crate) async fn ingest(&self, mut feed: ChangeFeed, settings: &Settings) {
         *self.state.lock().await = State::default();
         self.revision.send_replace(0);
         let mut is_live = false;
         while let Some((revision, changes)) = feed.next().await {
-            let (now, records) = (Instant::now(), decode(changes, is_live).await);
+            let (now, records) = (Instant::now(), decode(changes, is_live, settings.clone()).await);
             let mut state = self.state.lock().await;
             state.apply(records, revision, now);
             self.head.send_if_modified(|head| std::mem::replace(head, state.log.head) != *head);
@@ -116,11 +116,11 @@ pub(crate) fn pace(nodes: usize) -> Duration {
     PACE_PER_NODE.saturating_mul(nodes.try_into().unwrap_or(u32::MAX))
 }
 
-async fn decode(changes: Vec<ObjectChange>, is_live: bool) -> Vec<Record> {
+async fn decode(changes: Vec<ObjectChange>, is_live: bool, settings: Settings) -> Vec<Record> {
     let bytes: usize = changes.iter().flat_map(|it| [&it.now, &it.before]).flatten().map(|json| json.len()).sum();
     let decode = move || {
         let decode = |change: &ObjectChange| {
-            let record = skep_supervisor::catch(|| Record::decode(change, is_live));
+            let record = skep_supervisor::catch(|| Record::decode(change, is_live, &settings));
             let key = &*change.key;
             record
                 .inspect_err(

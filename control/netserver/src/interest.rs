@@ -38,11 +38,15 @@ pub(crate) struct PodRecord {
     pub(crate) node: Option<NodeId>,
     pub(crate) labels: Arc<Labels>,
     pub(crate) addresses: Vec<IpAddr>,
+    /// Its `startTime`, in seconds since the Unix epoch, or 0.
+    pub(crate) started_s: i64,
 }
 
 pub(crate) struct PolicyRecord {
     pub(crate) entry: Encoded,
     pub(crate) scope: PolicyScope,
+    /// The nodes that a NodeNetworkPolicy selects.
+    pub(crate) subject_nodes: Vec<NodeId>,
 }
 
 /// What a change means for a node.
@@ -157,6 +161,17 @@ impl Interest {
         self.namespaces.get(namespace)?.labels.as_ref()
     }
 
+    /// The policies of a namespace, or with an empty one those of the cluster.
+    pub(crate) fn policies_in(&self, namespace: &str) -> impl Iterator<Item = (&Name, &Encoded)> {
+        let names = self.namespaces.get(namespace).into_iter().flat_map(|namespace| &namespace.policies);
+        names.filter_map(|name| Some((name, &self.policies.get(name)?.record.entry)))
+    }
+
+    /// The nodes that have pods of a namespace.
+    pub(crate) fn nodes_in(&self, namespace: &str) -> HashSet<NodeId> {
+        self.nodes_of(&PodGroup::of_namespace(namespace), namespace).collect()
+    }
+
     /// A node's own pods and its policies.
     pub(crate) fn own(&self, node: NodeId) -> (impl Iterator<Item = &Name>, impl Iterator<Item = &Name>) {
         let own = self.nodes.get(&node);
@@ -265,8 +280,8 @@ impl Interest {
         new: Option<PolicyRecord>,
         notify: Notify<'_>,
     ) -> Option<Vec<String>> {
-        let hash = |record: &PolicyRecord| record.entry.hash;
-        if self.policies.get(&name).map(|policy| hash(&policy.record)) == new.as_ref().map(hash) {
+        let id = |record: &PolicyRecord| (record.entry.hash, record.subject_nodes.clone());
+        if self.policies.get(&name).map(|policy| id(&policy.record)) == new.as_ref().map(id) {
             return None;
         }
         let name = Name::new(name);
@@ -300,7 +315,7 @@ impl Interest {
                 *namespace.groups.entry(group).or_default() += 1;
             }
         }
-        let mut nodes = HashMap::new();
+        let mut nodes: HashMap<NodeId, usize> = record.subject_nodes.iter().map(|&node| (node, 1)).collect();
         for namespace in namespaces {
             if !self.is_in_scope(&record.scope.subjects, namespace) {
                 continue;

@@ -5,7 +5,8 @@
 //! Nodes and Namespaces are shared: all nodes read them from one `log`. Pods and policies are
 //! private: a node gets those of its `interest`. Nodes acknowledge revisions, and servers tell each
 //! other about their nodes in Leases (`peers`). On that rest the waits of pods (`wait`), and
-//! `skep net wait` and `lag` (`site`).
+//! `skep net wait` and `lag` (`site`). A `preview` of policies asks the nodes for the connections
+//! that they have `observed`.
 //!
 //! Invariants:
 //! * an entry is encoded once. A write that changes no entry wakes no node;
@@ -23,13 +24,16 @@
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
 mod cluster_policies;
+mod departed;
 mod follower;
 mod history;
 mod housekeeping;
 mod hub;
 mod interest;
 mod log;
+mod observed;
 mod peers;
+mod preview;
 mod progress;
 mod record;
 mod service;
@@ -47,35 +51,41 @@ use skep_supervisor::supervise;
 use tokio_util::sync::CancellationToken;
 
 use self::hub::Hub;
+use self::preview::Previewer;
+pub use self::record::Settings;
 use self::service::StreamSite;
 use self::site::ReportSite;
 
 /// The network stream of one API server.
 #[derive(Clone)]
-pub struct NetworkServer(Arc<Hub>);
+pub struct NetworkServer(Arc<Hub>, Arc<Previewer>);
 
 impl NetworkServer {
     /// Follows the watch cache of `api` until `stop`. `identity` identifies the server, also after
     /// a restart.
-    pub fn start(api: &ApiServer, identity: &str, stop: &CancellationToken) -> Self {
+    pub fn start(api: &ApiServer, identity: &str, settings: Settings, stop: &CancellationToken) -> Self {
         let (hub, client) = (Arc::new(Hub::default()), api.client("system:apiserver", &["system:masters"]));
+        let previewer = Arc::new(Previewer::new(api, &hub, settings.clone()));
+        api.set_advisor(Arc::downgrade(&previewer) as _);
         let (own, api, lease, stop) = (Arc::clone(&hub), api.clone(), peers::lease_name(identity), stop.clone());
         tokio::spawn(async move {
             let until_stop = |work| stop.run_until_cancelled(work);
             tokio::join!(
-                supervise("network-state", &stop, || until_stop(own.ingest(api.feed(&record::SOURCES)).boxed())),
+                supervise("network-state", &stop, || until_stop(
+                    own.ingest(api.feed(&record::SOURCES), &settings).boxed()
+                )),
                 supervise("network-progress", &stop, || until_stop(own.evaluate().boxed())),
                 supervise("network-peers", &stop, || until_stop(peers::publish(&own, &client, &lease).boxed())),
                 supervise("network-housekeeping", &stop, || until_stop(housekeeping::run(&own, &client).boxed())),
             );
         });
-        Self(hub)
+        Self(hub, previewer)
     }
 
     /// The same API server, which also serves the stream and its reports.
     #[must_use]
     pub fn add_to(&self, api: ApiServer) -> ApiServer {
-        api.with_site(Arc::new(StreamSite(Arc::clone(&self.0)))).with_site(Arc::new(ReportSite::new(&self.0)))
+        api.with_site(Arc::new(StreamSite(Arc::clone(&self.0)))).with_site(Arc::new(ReportSite::new(&self.0, &self.1)))
     }
 
     /// A transport for a node in this process.

@@ -27,7 +27,7 @@ pub(crate) struct NodeRecord {
 }
 
 pub(crate) struct Progress {
-    name: String,
+    pub(crate) name: String,
     pub(crate) record: NodeRecord,
     /// The last revision that is known to have been in force.
     pub(crate) known: u64,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use ipnet::IpNet;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -12,7 +13,9 @@ use prost::Message as _;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use skep_apiserver::{FeedSource, ObjectChange};
-use skep_netmodel::{ClusterNetworkPolicy, ObjectName, PolicyScope};
+use skep_netmodel::{
+    ClusterNetworkPolicy, NODE_POLICY_PREFIX, ObjectName, PolicyScope, WIREGUARD_KEYS, WIREGUARD_POD_RANGES,
+};
 use skep_netstream::report::HistoryEntry;
 use skep_netstream::v1::Entry;
 use skep_netstream::{NODE_FEATURE, Streamed, hash};
@@ -36,7 +39,7 @@ const fn source(group: &'static str, version: &'static str, resource: &'static s
 }
 
 /// In the order of [`Record::decode`].
-pub(crate) const SOURCES: [FeedSource; 9] = [
+pub(crate) const SOURCES: [FeedSource; 10] = [
     source("", "v1", "namespaces"),
     source("", "v1", "nodes"),
     source("", "v1", "services"),
@@ -45,8 +48,18 @@ pub(crate) const SOURCES: [FeedSource; 9] = [
     source("networking.k8s.io", "v1", "networkpolicies"),
     source("skep.io", "v1alpha1", "egressaddresses"),
     source("policy.networking.k8s.io", "v1alpha2", "clusternetworkpolicies"),
+    source("skep.io", "v1alpha1", "nodenetworkpolicies"),
     FeedSource { prefix: "kube-system/", ..source("coordination.k8s.io", "v1", "leases") },
 ];
+
+/// What nodes learn of a server's settings.
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    /// The TCP ports of the API and the store, which no NodeNetworkPolicy closes.
+    pub failsafe_ports: Vec<u16>,
+    /// The ranges of all pod CIDRs. A node that requires encryption sends nothing else there.
+    pub pod_ranges: Vec<IpNet>,
+}
 
 /// An entry as it is sent.
 #[derive(Clone, Debug)]
@@ -99,12 +112,12 @@ impl Encoded {
 
 impl Record {
     /// `None` for a Lease that does not matter here. `is_live` is false for the initial list.
-    pub(crate) fn decode(change: &ObjectChange, is_live: bool) -> Option<Self> {
+    pub(crate) fn decode(change: &ObjectChange, is_live: bool, settings: &Settings) -> Option<Self> {
         let (namespace, name) = change.key.split_once('/').unwrap_or(("", &change.key));
-        let (name, now) = (ObjectName::new(namespace, name), change.now.as_ref());
+        let (mut name, now) = (ObjectName::new(namespace, name), change.now.as_ref());
         let object = match change.source {
             0 => Object::Namespace(parse::<Namespace>(now).map(|namespace| namespace.labels().clone())),
-            1 => Object::Node(parse(now).and_then(node)),
+            1 => Object::Node(parse(now).and_then(|now| node(now, settings))),
             2 => {
                 let now = parse::<Service>(now);
                 let entry = history::of_service(change, parse(change.before.as_ref()).as_ref(), now.as_ref(), is_live);
@@ -117,10 +130,16 @@ impl Record {
             }
             4 => Object::Pod(parse(now).and_then(pod)),
             5 => Object::Policy(parse(now).and_then(|now: NetworkPolicy| {
-                Some(PolicyRecord { entry: Encoded::of(&now.entry())?, scope: PolicyScope::of(&now, &name)? })
+                let (entry, scope) = (Encoded::of(&now.entry())?, PolicyScope::of(&now, &name)?);
+                Some(PolicyRecord { entry, scope, subject_nodes: Vec::new() })
             })),
             6 => Object::Egress(parse::<EgressAddress>(now).map(|now| now.spec.namespaces).unwrap_or_default()),
             7 => Object::ClusterPolicy(parse(now)),
+            8 => {
+                name.name.insert_str(0, NODE_POLICY_PREFIX);
+                let for_nodes = |now: ClusterNetworkPolicy| Box::new(now.for_nodes(&settings.failsafe_ports));
+                Object::ClusterPolicy(parse(now).map(for_nodes))
+            }
             _ if name.name.starts_with(peers::SERVER_PREFIX) => Object::ServerLease { exists: now.is_some() },
             _ if name.name.starts_with(peers::REPORT_PREFIX) => {
                 Object::Report(parse::<Lease>(now).map(|lease| Report::of(&lease).unwrap_or_default()))
@@ -136,7 +155,13 @@ fn parse<T: DeserializeOwned>(json: Option<&Bytes>) -> Option<T> {
     serde_json::from_slice(json?).ok()
 }
 
-fn node(node: Node) -> Option<(Encoded, (NodeRecord, NodePeer))> {
+fn node(mut node: Node, settings: &Settings) -> Option<(Encoded, (NodeRecord, NodePeer))> {
+    let annotations = node.annotations_mut();
+    annotations.remove(WIREGUARD_POD_RANGES);
+    if WIREGUARD_KEYS.iter().any(|slot| annotations.contains_key(*slot)) {
+        let ranges: Vec<String> = settings.pod_ranges.iter().map(ToString::to_string).collect();
+        annotations.insert(WIREGUARD_POD_RANGES.to_owned(), ranges.join(","));
+    }
     let entry = Encoded::of(&node.entry())?;
     let status = node.status.unwrap_or_default();
     let record = NodeRecord {
@@ -169,5 +194,6 @@ fn pod(pod: Pod) -> Option<PodRecord> {
         node: pod.spec.and_then(|spec| spec.node_name).filter(|name| !name.is_empty()).map(hash),
         labels: pod.metadata.labels.unwrap_or_default().into(),
         addresses,
+        started_s: status.start_time.map_or(0, |time| time.0.as_second()),
     })
 }

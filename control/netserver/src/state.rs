@@ -10,9 +10,10 @@ use skep_netstream::{Key, hash, namespace_value};
 use tokio::time::Instant;
 
 use crate::cluster_policies::ClusterPolicies;
+use crate::departed::Departed;
 use crate::follower::Follower;
 use crate::history::History;
-use crate::interest::{Effect, Interest, NodeId};
+use crate::interest::{Effect, Interest, NodeId, PodRecord};
 use crate::log::Log;
 use crate::progress::Progress;
 use crate::record::{Encoded, Object, Record};
@@ -28,7 +29,8 @@ pub(crate) struct State {
     pub(crate) floor: u64,
     pub(crate) log: Log,
     pub(crate) interest: Interest,
-    cluster_policies: ClusterPolicies,
+    pub(crate) cluster_policies: ClusterPolicies,
+    pub(crate) departed: Departed,
     pub(crate) services: Services,
     pub(crate) history: History,
     pub(crate) nodes: HashMap<NodeId, Progress>,
@@ -131,7 +133,13 @@ impl State {
                 }
                 self.log.set(Key::new(Kind::Slice, name), entry, at, now)
             }
-            Object::Pod(pod) => self.interest.set_pod(name, pod, notify),
+            Object::Pod(pod) => {
+                let stays = |old: &PodRecord| pod.as_ref().is_some_and(|new| new.addresses == old.addresses);
+                if let Some(old) = self.interest.pod(&name).filter(|old| !old.addresses.is_empty() && !stays(old)) {
+                    self.departed.push(&name, old, now);
+                }
+                self.interest.set_pod(name, pod, notify)
+            }
             Object::Policy(policy) => {
                 let namespaces = self.interest.set_policy(name, policy, notify);
                 self.set_namespace_entries(namespaces, at, now)

@@ -1,5 +1,5 @@
 //! The definition of ClusterNetworkPolicy, with the fields and limits of the experimental channel
-//! of network-policy-api 0.2.
+//! of network-policy-api 0.2, and that of NodeNetworkPolicy, which has the same rules.
 
 use kube::{Api, Client};
 use serde_json::{Value, from_value, json};
@@ -13,24 +13,54 @@ const LABEL: &str = "[a-zA-Z0-9]([-a-zA-Z0-9_]*[a-zA-Z0-9])?";
 /// Of rules, and of the peers, networks and protocols in one.
 const ITEMS_MAX: u32 = 25;
 
-/// Creates the CRD if it is missing. A failure is not fatal: it may come from a webhook whose pods
-/// need a running cluster.
+/// Creates the CRDs if they are missing. A failure is not fatal: it may come from a webhook whose
+/// pods need a running cluster.
 pub(crate) async fn publish(client: &Client) {
-    let create = || async { define(&Api::all(client.clone()), &from_value(definition())?).await };
-    if let Err(error) = crate::startup::retry(create).await {
-        tracing::error!(
-            error = format!("{error:#}"),
-            "failed to create the ClusterNetworkPolicy CRD; the resource is not served until restart"
-        );
+    for (kind, definition) in [("ClusterNetworkPolicy", for_pods()), ("NodeNetworkPolicy", for_nodes())] {
+        let create = || async { define(&Api::all(client.clone()), &from_value(definition.clone())?).await };
+        if let Err(error) = crate::startup::retry(create).await {
+            tracing::error!(
+                kind,
+                error = format!("{error:#}"),
+                "failed to create CRD; the resource is not served until restart"
+            );
+        }
     }
 }
 
-fn definition() -> Value {
-    let columns = json!([
+fn columns() -> Value {
+    json!([
         {"name": "Tier", "type": "string", "jsonPath": ".spec.tier"},
         {"name": "Priority", "type": "integer", "jsonPath": ".spec.priority"},
         {"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp"},
-    ]);
+    ])
+}
+
+fn for_nodes() -> Value {
+    let peer = union(with(with(of_pods(), "networks", networks()), "nodes", selector()));
+    let rules = |field, text| described(list(ITEMS_MAX, rule(field, peer.clone(), protocols())), text);
+    let fields = json!({
+        "tier": described(one_of(&["Admin", "Baseline"]), "Admin is evaluated before Baseline."),
+        "priority": priority(),
+        "subject": described(object(&["nodes"], json!({"nodes": selector()})), "The nodes whose connections the rules apply to."),
+        "ingress": rules("from", "Rules for connections to the nodes, their node ports and their load balancers."),
+        "egress": rules("to", "Rules for connections from the nodes' own processes and host-network pods."),
+    });
+    let schema = object(&["spec"], json!({"spec": object(&["priority", "subject", "tier"], fields)}));
+    let schema = described(schema, "A host firewall. It does not close SSH or the cluster's own ports.");
+    json!({
+        "metadata": {"name": "nodenetworkpolicies.skep.io"},
+        "spec": {
+            "group": "skep.io",
+            "scope": "Cluster",
+            "names": {"kind": "NodeNetworkPolicy", "plural": "nodenetworkpolicies", "shortNames": ["nnp"]},
+            "versions": [{"name": "v1alpha1", "served": true, "storage": true,
+                "additionalPrinterColumns": columns(), "schema": {"openAPIV3Schema": schema}}],
+        },
+    })
+}
+
+fn for_pods() -> Value {
     let condition = json!({"type": text(), "status": one_of(&["True", "False", "Unknown"]), "reason": text(),
         "message": text(), "lastTransitionTime": with(text(), "format", "date-time"),
         "observedGeneration": {"type": "integer"}});
@@ -45,16 +75,26 @@ fn definition() -> Value {
             "scope": "Cluster",
             "names": {"kind": "ClusterNetworkPolicy", "plural": "clusternetworkpolicies", "shortNames": ["cnp"]},
             "versions": [{"name": "v1alpha2", "served": true, "storage": true, "subresources": {"status": {}},
-                "additionalPrinterColumns": columns, "schema": {"openAPIV3Schema": schema}}],
+                "additionalPrinterColumns": columns(), "schema": {"openAPIV3Schema": schema}}],
         },
     })
 }
 
-fn spec() -> Value {
+fn of_pods() -> Value {
     let pods = object(&["podSelector"], json!({"namespaceSelector": selector(), "podSelector": selector()}));
-    let of_pods = json!({"namespaces": selector(), "pods": pods});
-    let cidr = checked(with(text(), "maxLength", 43), "isCIDR(self)", "must be a CIDR, such as 10.0.0.0/8");
-    let mut any = with(with(of_pods.clone(), "networks", some(cidr)), "nodes", selector());
+    json!({"namespaces": selector(), "pods": pods})
+}
+
+fn networks() -> Value {
+    some(checked(with(text(), "maxLength", 43), "isCIDR(self)", "must be a CIDR, such as 10.0.0.0/8"))
+}
+
+fn priority() -> Value {
+    described(number(0, 1_000), "Within a tier, lower numbers are evaluated first.")
+}
+
+fn spec() -> Value {
+    let mut any = with(with(of_pods(), "networks", networks()), "nodes", selector());
     let domain = with(with(text(), "maxLength", 254), "pattern", format!(r"^(\*\.)?({LABEL}\.)+{LABEL}\.?$"));
     any["domainNames"] = some(domain);
     let checks = json!([
@@ -64,28 +104,32 @@ fn spec() -> Value {
             || self.to.all(peer, has(peer.namespaces) || has(peer.pods))",
             "message": "destinationNamedPort needs peers that are namespaces or pods"},
     ]);
-    let egress = with(rule("to", union(any)), "x-kubernetes-validations", checks);
-    let ingress = list(ITEMS_MAX, rule("from", union(of_pods.clone())));
+    let protocols = with(protocols(), "destinationNamedPort", text());
+    let egress = with(rule("to", union(any), protocols.clone()), "x-kubernetes-validations", checks);
+    let ingress = list(ITEMS_MAX, rule("from", union(of_pods()), protocols));
     let fields = json!({
         "tier": described(one_of(&["Admin", "Baseline"]),
             "Admin is evaluated before NetworkPolicies, and Baseline only for pods that none isolates."),
-        "priority": described(number(0, 1_000), "Within a tier, lower numbers are evaluated first."),
-        "subject": described(union(of_pods), "The pods whose connections the rules apply to."),
+        "priority": priority(),
+        "subject": described(union(of_pods()), "The pods whose connections the rules apply to."),
         "ingress": described(ingress, "Rules for connections to the pods. The first match applies."),
         "egress": described(list(ITEMS_MAX, egress), "Rules for connections from the pods. The first match applies."),
     });
     object(&["priority", "subject", "tier"], fields)
 }
 
-fn rule(field: &str, peer: Value) -> Value {
+fn protocols() -> Value {
     let range = object(&["start", "end"], json!({"start": port(), "end": port()}));
     let range = checked(range, "self.start < self.end", "start must be less than end");
     let ports = union(json!({"destinationPort": union(json!({"number": port(), "range": range}))}));
-    let protocol = union(json!({"tcp": ports, "udp": ports, "sctp": ports, "destinationNamedPort": text()}));
+    json!({"tcp": ports, "udp": ports, "sctp": ports})
+}
+
+fn rule(field: &str, peer: Value, protocols: Value) -> Value {
     let fields = json!({
         "name": with(text(), "maxLength", 100),
         "action": described(one_of(&["Accept", "Deny", "Pass"]), "Accept and Deny are final. Pass leaves the tier."),
-        "protocols": described(some(protocol), "Defaults to all traffic."),
+        "protocols": described(some(union(protocols)), "Defaults to all traffic."),
     });
     object(&["action", field], with(fields, field, some(peer)))
 }

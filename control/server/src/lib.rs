@@ -67,7 +67,7 @@ pub use kubeconfig::{kubeconfig, write_kubeconfig};
 pub use membership::{ServerEntry, has_joined, join, list_servers, remove_server};
 pub use pki::{Identity, Phase, Version};
 pub use rotation::{RotationStatus, advance_rotation, cluster_trust, rotation_status};
-pub use skep_apiserver::{AccessOptions, AuditLogFile, AuditOptions, dns_address};
+pub use skep_apiserver::{AccessOptions, AuditOptions, dns_address};
 pub use skep_backup::{Place, Schedule};
 pub use skep_controllers::{CloudPlugin, IssuedCertificate, PodRange, PodRangeError};
 pub use skep_etcd::{ClientOptions, Credentials};
@@ -140,6 +140,21 @@ pub struct ControlPlane {
     _threads: Threads,
 }
 
+fn network_settings(options: &Options, sockets: &[TcpSocket]) -> skep_netserver::Settings {
+    let external = if let StoreOptions::Etcd { client, .. } = &options.store { Some(client) } else { None };
+    let endpoints = options.overrides.iter().map(|other| &other.client).chain(external).flat_map(|it| &it.endpoints);
+    let etcd = endpoints.map(|url| {
+        let port = url.trim_end_matches('/').rsplit(':').next().and_then(|port| port.parse().ok());
+        port.unwrap_or(if url.starts_with("https:") { 443 } else { 80 })
+    });
+    let bound = sockets.iter().filter_map(|socket| socket.local_addr().ok()).filter(|own| !own.ip().is_loopback());
+    let own = bound.chain([options.advertise]).chain(options.peer).map(|own| own.port());
+    skep_netserver::Settings {
+        failsafe_ports: own.chain(etcd).collect::<std::collections::BTreeSet<_>>().into_iter().collect(),
+        pod_ranges: options.pod_ranges.iter().map(|range| range.parts().0).collect(),
+    }
+}
+
 impl ControlPlane {
     /// Opens the store, serves the API on all sockets, and starts the controllers and the
     /// scheduler. The sockets must be bound, and refuse connections until the cache is loaded.
@@ -152,7 +167,7 @@ impl ControlPlane {
         let pki = Arc::new(Pki::open(options.state_dir.join("pki"))?);
         let (clients, nodes) = (pki.authority(Ca::Cluster)?, pki.authority(Ca::Nodes)?);
         let mut tasks = JoinSet::new();
-        let settings = membership::settings(&options);
+        let (settings, of_network) = (membership::settings(&options), network_settings(&options, &sockets));
         let store = std::mem::take(&mut options.store);
         let store = ClusterStore::open(store, options.peer, (&options.state_dir, &pki), &mut tasks, &stop).await?;
         let identity = server_id::server_id(&options.state_dir)?;
@@ -167,7 +182,7 @@ impl ControlPlane {
         if !options.without.dashboard {
             api = api.with_site(Arc::new(Dashboard::start(&publisher, &stop)));
         }
-        let network = NetworkServer::start(&api, &identity, &stop);
+        let network = NetworkServer::start(&api, &identity, of_network, &stop);
         api = network.add_to(api);
         let members = store.embedded();
         let member = membership::member_id(&options.state_dir)?.unwrap_or(FOUNDER);

@@ -1,6 +1,6 @@
 //! Per-node datapath configuration.
 
-use crate::Ip;
+use crate::{EP_EGRESS, EP_INGRESS, Ip};
 
 /// Flag of [`Config::flags`]: programs write their debug lines to `AYA_LOGS`.
 pub const CONFIG_DEBUG: u32 = 1 << 0;
@@ -17,6 +17,14 @@ pub const CONFIG_WATCHED: u32 = 1 << 3;
 pub const CONFIG_FOLLOWED: u32 = 1 << 4;
 /// Flag of [`Config::flags`]: `EGRESS` may have entries.
 pub const CONFIG_EGRESS: u32 = 1 << 5;
+/// Flag of [`Config::flags`]: tunnel packets must travel inside WireGuard.
+pub const CONFIG_ENCRYPTED: u32 = 1 << 6;
+/// Flag of [`Config::flags`]: although there is a tunnel, some nodes use native routing.
+pub const CONFIG_MIXED_ROUTING: u32 = 1 << 7;
+/// Position of the node's own [`crate::EP_INGRESS`] and [`crate::EP_EGRESS`] in [`Config::flags`].
+const NODE_POLICY_SHIFT: u32 = 8;
+/// Mask of [`Config::flags`]: the directions in which NodeNetworkPolicies select the node.
+pub const CONFIG_NODE_POLICY: u32 = (EP_INGRESS | EP_EGRESS) << NODE_POLICY_SHIFT;
 
 /// Value of `NODE_ADDRS`: one of the node's own addresses.
 pub const NODE_OWN: u32 = 0;
@@ -55,6 +63,19 @@ pub struct Config {
     pub route_mtu_min: u32,
     /// Zero.
     pub pad: u32,
+}
+
+impl Config {
+    /// The directions in which policies select the node, as `EP_*` flags.
+    #[inline(always)]
+    pub const fn node_policy(&self) -> u32 {
+        (self.flags & CONFIG_NODE_POLICY) >> NODE_POLICY_SHIFT
+    }
+
+    /// Sets [`Config::node_policy`].
+    pub const fn set_node_policy(&mut self, flags: u32) {
+        self.flags = self.flags & !CONFIG_NODE_POLICY | flags << NODE_POLICY_SHIFT & CONFIG_NODE_POLICY;
+    }
 }
 
 /// Value of `LINKS`, by interface index: the node's addresses on an external interface.

@@ -1,4 +1,4 @@
-//! Flow events, which programs emit while a watcher is active.
+//! Flow events, which programs emit while a watcher is active, and the flow history.
 
 use crate::{Be16, Ip, Metric};
 
@@ -65,6 +65,48 @@ pub struct FlowEvent {
     /// Zero.
     pub pad: [u8; 3],
 }
+
+/// Key of `RECENT`: a [`FlowEvent`] without what differs between similar connections.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RecentKey {
+    /// [`FlowEvent::src`]. For a forwarded flow, it is the end that opened it.
+    pub src: Ip,
+    /// [`FlowEvent::dst`]
+    pub dst: Ip,
+    /// [`FlowEvent::netns`]
+    pub netns: u64,
+    /// [`FlowEvent::reason`]
+    pub reason: u32,
+    /// [`FlowEvent::dst_port`]
+    pub port: Be16,
+    /// IANA protocol number.
+    pub proto: u8,
+    /// `FLOW_*`
+    pub verdict: u8,
+}
+
+/// Value of `RECENT`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Recent {
+    /// When it last happened, in nanoseconds of the coarse monotonic clock.
+    pub time_ns: u64,
+    /// How often it happened. 0 for forwarded datagrams, of which only a sample is seen.
+    pub count: u32,
+    /// [`FlowEvent::service`]
+    pub service: u32,
+}
+
+/// New entries that one pod or node adds to the flow history in a minute, for forwarded flows and
+/// for others each. All hosts outside the cluster count as one. Further flows are counted as
+/// `flow_not_kept`.
+#[doc(alias = "limit")]
+pub const RECENT_PER_MINUTE_MAX: u32 = 1_024;
+
+/// The row of `RECENT_RATES` that has the end of the last minute in which a forwarded flow was not
+/// kept, in minutes of the monotonic clock; 0 if there was none.
+pub const RECENT_GAP_ROW: u32 = crate::size::RECENT_RATES as u32 - 1;
 
 /// A row of `WATCHES`: a watcher's event filter.
 #[repr(C)]

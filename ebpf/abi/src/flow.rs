@@ -37,8 +37,10 @@ pub struct CtKey {
     pub high_port: Be16,
     /// IANA protocol number.
     pub proto: u8,
+    /// 1 if the entry has the verdict of the node's policies, and 0 for that of the pods'.
+    pub is_node: u8,
     /// Zero.
-    pub pad: [u8; 3],
+    pub pad: [u8; 2],
 }
 
 impl CtKey {

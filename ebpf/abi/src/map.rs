@@ -4,8 +4,8 @@ use crate::{
     Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockPrefix, CT_WAYS, Capture,
     Config, Counter, Ct, CtBucket, CtKey, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow,
     Metric, Name, NameKey, NatFlow, NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey,
-    Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, ServiceFigures, SockOrigin, SourcePrefix, Svc, SvcKey,
-    UdpOriginKey, Versioned, WATCHES_MAX,
+    Recent, RecentKey, Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, ServiceFigures, SockOrigin, SourcePrefix,
+    Svc, SvcKey, UdpOriginKey, Versioned, WATCHES_MAX,
 };
 
 /// Incremented when a map's layout or meaning changes. The daemon then repopulates its own maps
@@ -84,6 +84,10 @@ pub mod size {
     pub const POLICY_HITS: usize = 65_536;
     /// `FLOW_EVENTS`, in bytes: some 13,000 events.
     pub const FLOW_EVENTS: usize = 1 << 20;
+    /// `RECENT`.
+    pub const RECENT: usize = 16_384;
+    /// `RECENT_RATES`.
+    pub const RECENT_RATES: usize = 4_096;
     /// `GENERATIONS`: one row for the tables, and the others for flows. They should stay in a CPU's
     /// cache.
     pub const GENERATIONS: usize = 1 + 1_024;
@@ -239,6 +243,11 @@ pub const POLICY_HITS: MapSpec =
 pub const WATCHES: MapSpec = map::<u32, FlowWatch>("WATCHES", MapKind::Array, 0, WATCHES_MAX);
 /// Flow events, while a watcher is active.
 pub const FLOW_EVENTS: MapSpec = map::<(), ()>("FLOW_EVENTS", MapKind::RingBuf, 0, size::FLOW_EVENTS);
+/// The flow history: the last time of each kind of connection, refusal and drop (ADR 322).
+pub const RECENT: MapSpec = map::<RecentKey, Recent>("RECENT", MapKind::LruHash, 0, size::RECENT);
+/// New entries of `RECENT`, by the hash of their sender: a minute in the high half, and their
+/// number in the low half.
+pub const RECENT_RATES: MapSpec = map::<u32, u32>("RECENT_RATES", MapKind::Array, 0, size::RECENT_RATES);
 /// Numbers whose change ends entries of the programs' flow caches. Row 0 ends all of them, and is
 /// raised after each change of a table. Programs raise the others, by the hash of a flow.
 pub const GENERATIONS: MapSpec = map::<u32, u64>("GENERATIONS", MapKind::Array, F_MMAPABLE, size::GENERATIONS);
@@ -256,7 +265,7 @@ pub const NAMES: MapSpec = map::<NameKey, Name>("NAMES", MapKind::Hash, F_NO_PRE
 pub const LOGS: MapSpec = map::<(), ()>("AYA_LOGS", MapKind::RingBuf, 0, 1 << 17);
 
 /// Every map of a node.
-pub const MAPS: [MapSpec; 43] = [
+pub const MAPS: [MapSpec; 45] = [
     SVC,
     BACKENDS,
     MAGLEV,
@@ -296,6 +305,8 @@ pub const MAPS: [MapSpec; 43] = [
     POLICY_HITS,
     WATCHES,
     FLOW_EVENTS,
+    RECENT,
+    RECENT_RATES,
     GENERATIONS,
     CAPTURE,
     CAPTURE_FILTER,

@@ -44,6 +44,12 @@ pub enum Metric {
     DropEgressPolicy = 17,
     /// A later fragment came without the first one, which has the ports, and could not wait for it.
     DropFragment = 18,
+    /// Denied by an ingress rule of a NodeNetworkPolicy.
+    DropNodeIngressPolicy = 20,
+    /// Denied by an egress rule of a NodeNetworkPolicy.
+    DropNodeEgressPolicy = 21,
+    /// Encryption is required, and a tunnel packet arrived or would have left outside WireGuard.
+    DropUnencrypted = 22,
     /// A host process was denied binding a port that a Service uses.
     BindRefused = 32,
     /// A `connect` was translated.
@@ -88,6 +94,8 @@ pub enum Metric {
     FragmentHeld = 83,
     /// A connection passed that policies in audit mode deny.
     PolicyAudited = 84,
+    /// A flow was left out of the flow history, because its sender has too many different ones.
+    FlowNotKept = 85,
 }
 
 impl Metric {
@@ -95,7 +103,7 @@ impl Metric {
     pub const ROWS: u32 = 128;
 
     /// Every metric, by number.
-    pub const ALL: [Self; 41] = [
+    pub const ALL: [Self; 45] = [
         Self::DropNoBackend,
         Self::DropBackendRace,
         Self::DropMalformed,
@@ -115,6 +123,9 @@ impl Metric {
         Self::DropEgressPolicy,
         Self::DropFragment,
         Self::DropPodSource,
+        Self::DropNodeIngressPolicy,
+        Self::DropNodeEgressPolicy,
+        Self::DropUnencrypted,
         Self::BindRefused,
         Self::Connect,
         Self::SendMsg,
@@ -137,6 +148,7 @@ impl Metric {
         Self::NeighbourReply,
         Self::FragmentHeld,
         Self::PolicyAudited,
+        Self::FlowNotKept,
     ];
 
     /// The name in tables and metrics.
@@ -161,6 +173,9 @@ impl Metric {
             Self::DropIngressPolicy => "ingress_policy",
             Self::DropEgressPolicy => "egress_policy",
             Self::DropFragment => "fragment",
+            Self::DropNodeIngressPolicy => "node_ingress_policy",
+            Self::DropNodeEgressPolicy => "node_egress_policy",
+            Self::DropUnencrypted => "unencrypted",
             Self::BindRefused => "bind_refused",
             Self::Connect => "connect",
             Self::SendMsg => "sendmsg",
@@ -183,6 +198,7 @@ impl Metric {
             Self::NeighbourReply => "neighbour_reply",
             Self::FragmentHeld => "fragment_held",
             Self::PolicyAudited => "policy_audited",
+            Self::FlowNotKept => "flow_not_kept",
         }
     }
 

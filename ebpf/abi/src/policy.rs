@@ -11,6 +11,8 @@ pub const EP_EGRESS: u32 = 1 << 1;
 pub const PEER_ANYONE: u32 = 0;
 /// Peer of [`PolicyKey::peer`]: every pod.
 pub const PEER_ANY_POD: u32 = 1;
+/// [`PolicyKey::subject`] of NodeNetworkPolicies: the node itself.
+pub const SUBJECT_NODE: u32 = 2;
 
 /// Direction of [`PolicyKey::direction`]: connections to the subject.
 pub const POLICY_INGRESS: u8 = 0;

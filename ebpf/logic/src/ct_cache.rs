@@ -79,7 +79,7 @@ mod tests {
     fn key(port: u16) -> CtKey {
         let ip = |last| Ip::from_v4(Ip4([10, 0, 0, last]));
         let (low_port, high_port) = (Be16::new(port), Be16::new(80));
-        CtKey { low: ip(1), high: ip(2), low_port, high_port, proto: PROTO_TCP, pad: [0; 3] }
+        CtKey { low: ip(1), high: ip(2), low_port, high_port, proto: PROTO_TCP, ..CtKey::default() }
     }
 
     #[test]

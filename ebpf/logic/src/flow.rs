@@ -45,6 +45,9 @@ pub struct Flow {
     pub reports: bool,
     /// Fragmentation state.
     pub part: Part,
+    /// Whether the node's own policies decide, instead of the pods'. Each has its own entries. It
+    /// is not read from the packet.
+    pub is_node: bool,
 }
 
 impl Flow {
@@ -172,7 +175,8 @@ impl Flow {
         } else {
             (self.dst, self.src, self.dst_port, self.src_port)
         };
-        (CtKey { low, high, low_port, high_port, proto: self.proto, pad: [0; 3] }, from_low)
+        let (proto, is_node) = (self.proto, self.is_node.into());
+        (CtKey { low, high, low_port, high_port, proto, is_node, pad: [0; 2] }, from_low)
     }
 
     /// The key of its fragments.

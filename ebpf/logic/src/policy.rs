@@ -7,7 +7,7 @@
 use skep_abi::{
     ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCK_OF_NAMESPACES, BlockPrefix, CT_DENIED, Ct, EP_EGRESS,
     EP_INGRESS, Ip, PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS, Peer,
-    PolicyPrefix, PolicyRow, PolicyRule, RESOLVED_PATTERNS_MAX,
+    PolicyPrefix, PolicyRow, PolicyRule, RESOLVED_PATTERNS_MAX, SUBJECT_NODE,
 };
 
 use crate::conntrack::{
@@ -95,6 +95,8 @@ pub struct Search {
     pub is_open: bool,
     /// [`Policies::is_from_stack`].
     pub is_from_stack: bool,
+    /// [`Flow::is_node`]
+    pub is_node: bool,
     /// Result: the verdict if the policies in audit mode were enforced. Reset it after reading.
     pub audit: Verdict,
 }
@@ -270,7 +272,7 @@ pub fn evaluate<T: Policies>(
 ) -> Verdict {
     let attempts = |search: &mut Search| {
         (search.is_open, search.row.bits, search.row.key.proto) = (is_open, POLICY_BITS, flow.proto);
-        search.is_from_stack = tables.is_from_stack();
+        (search.is_from_stack, search.is_node) = (tables.is_from_stack(), flow.is_node);
         (0..ATTEMPTS).find_map(|_| {
             (search.version, search.audit) = (tables.version(), Verdict::Pass);
             let mut verdict = tables.evaluate_direction(flow, src, dst, opened.unwrap_or(true), search);
@@ -328,7 +330,8 @@ fn passes<T: Policies>(tables: &T, search: &mut Search, direction: u8, own: &Ip,
 /// address blocks and its domain names.
 #[inline(always)]
 pub fn allows<T: Policies>(tables: &T, search: &mut Search, own: &Ip, other: &Ip) -> bool {
-    (search.row.key.subject, search.found) = (tables.peer(own, search).identity, PolicyRow::default());
+    let subject = if search.is_node { SUBJECT_NODE } else { tables.peer(own, search).identity };
+    (search.row.key.subject, search.found) = (subject, PolicyRow::default());
     let peer = tables.peer(other, search);
     if peer.identity != 0 {
         [PEER_ANY_POD, peer.namespace, peer.identity].into_iter().for_each(|id| tables.add_row(search, id));
@@ -336,7 +339,7 @@ pub fn allows<T: Policies>(tables: &T, search: &mut Search, own: &Ip, other: &Ip
     tables.add_row(search, PEER_ANYONE);
     (search.block.bits, search.block.key.addr) = (BLOCK_BITS_OWNER + 128, *other);
     add_block(tables, search, BLOCK_OF_NAMESPACES);
-    if search.row.key.direction & POLICY_EGRESS != 0 {
+    if search.is_node || search.row.key.direction & POLICY_EGRESS != 0 {
         add_block(tables, search, BLOCK_OF_CLUSTER);
         tables.find_domains(search, own, other);
         for index in 0..RESOLVED_PATTERNS_MAX {

@@ -50,7 +50,7 @@ impl CachedVerdict {
             src: src.words(),
             dst: dst.words(),
             ports: from << 16 | to.to_ne(),
-            kind: (kind as u32) << 8 | u32::from(flow.proto),
+            kind: u32::from(flow.is_node) << 16 | (kind as u32) << 8 | u32::from(flow.proto),
             generation,
             moment,
         }

@@ -1,4 +1,5 @@
-//! Flow events for watchers. Without a watcher, the only cost is reading a flag.
+//! Flow events for watchers and for the history. Without a watcher, a forwarded flow costs reading
+//! a flag.
 
 use aya_ebpf::{
     bindings::{__sk_buff, BPF_RB_NO_WAKEUP},
@@ -6,12 +7,13 @@ use aya_ebpf::{
     helpers::{bpf_ktime_get_ns, bpf_loop},
 };
 use skep_abi::{
-    CONFIG_FOLLOWED, CONFIG_WATCHED, FLOW_DECIDED, FLOW_DROPPED, FLOW_REFUSED, FlowEvent, Metric, PROTO_TCP,
-    WATCHES_MAX,
+    CONFIG_FOLLOWED, CONFIG_WATCHED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Metric,
+    PROTO_TCP, WATCHES_MAX,
 };
 use skep_logic::{Flow, TCP_SYN, ends, is_wanted};
 
 use crate::checked::arguments;
+use crate::history::keep_event;
 use crate::kernel::count_row;
 use crate::maps::{DECISION, FLOW_EVENTS, WATCHES};
 use crate::{DropReason, Skb, TcVerdict, config, count};
@@ -47,18 +49,14 @@ pub(crate) fn drop_packet(skb: &Skb, why: DropReason) -> TcVerdict {
 #[inline(always)]
 pub(crate) fn drop_for(skb: &Skb, why: DropReason, service: u32) -> TcVerdict {
     count_row(why as u32, skb.len());
-    if is_watched() {
-        report_packet(skb.raw(), FLOW_DROPPED.into(), why as u32, service);
-    }
+    report_packet(skb.raw(), FLOW_DROPPED.into(), why as u32, service);
     TcVerdict::Drop
 }
 
 /// Reports that a packet is rejected. Call it before the packet is changed.
 #[inline(always)]
 pub fn note_refusal(skb: &Skb, reason: u32, service: u32) {
-    if is_watched() {
-        report_packet(skb.raw(), FLOW_REFUSED.into(), reason, service);
-    }
+    report_packet(skb.raw(), FLOW_REFUSED.into(), reason, service);
 }
 
 /// An event, and the rows of `WATCHES` that match it.
@@ -66,6 +64,15 @@ pub fn note_refusal(skb: &Skb, reason: u32, service: u32) {
 struct Search {
     event: *const FlowEvent,
     watches: u64,
+}
+
+/// As [`report`], and keeps refusals and drops in the history.
+#[inline(always)]
+pub(crate) fn report_and_keep(event: &mut FlowEvent) -> i32 {
+    if event.verdict & (FLOW_FORWARDED | FLOW_DECIDED) == 0 {
+        keep_event(event);
+    }
+    if is_watched() { report(event) } else { 0 }
 }
 
 /// Reports an event to the matching watchers.
@@ -115,7 +122,7 @@ extern "C" fn report_packet(skb: *mut __sk_buff, verdict: u32, reason: u32, serv
             (event.src_port, event.dst_port) = (ends.src, ends.dst);
         }
     }
-    report(&mut event)
+    report_and_keep(&mut event)
 }
 
 /// Reports a decision about a packet, if its connection begins with it.
@@ -143,7 +150,7 @@ pub(crate) extern "C" fn report_decision(skb: *mut __sk_buff, decision: u32) -> 
 #[inline(never)]
 pub(crate) extern "C" fn report_policy(flow: *const Flow, verdict: u32, reason: u32) -> i32 {
     arguments!(flow or 0);
-    report(&mut FlowEvent {
+    report_and_keep(&mut FlowEvent {
         src: flow.src,
         dst: flow.dst,
         src_port: flow.src_port,

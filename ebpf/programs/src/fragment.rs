@@ -176,13 +176,13 @@ impl HeldFragment {
 
 impl Skb {
     #[inline(always)]
-    fn mark(&self) -> u32 {
+    pub(crate) fn mark(&self) -> u32 {
         // SAFETY: the context is valid for the whole program.
         unsafe { (*self.raw()).mark }
     }
 
     #[inline(always)]
-    fn set_mark(&self, mark: u32) {
+    pub(crate) fn set_mark(&self, mark: u32) {
         // SAFETY: as above.
         unsafe { (*self.raw()).mark = mark };
     }

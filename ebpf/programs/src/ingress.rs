@@ -9,6 +9,7 @@ use crate::egress::lacks_gateway;
 use crate::flow_cache::note_route_lookup;
 use crate::fragment::order_fragment;
 use crate::mtu::exceeded_route_mtu;
+use crate::policy::may_call_frontend;
 use crate::port::avoid_collision;
 use crate::{
     DropReason, Kernel, Served, Skb, TcVerdict, egress, endpoint, has_tunnel_port, is_for_tunnel, is_of_stack,
@@ -31,6 +32,9 @@ pub fn receive(skb: &Skb, mut frame: &Frame) -> Result<TcVerdict, DropReason> {
         }
         note_decision(skb, Metric::RemoteDelivery);
         return Ok(skb.deliver(frame, &endpoint)?);
+    }
+    if !may_call_frontend(skb, frame)? {
+        return Ok(TcVerdict::Drop);
     }
     match serve(skb, frame, false)? {
         Served::Translated => forward_to_backend(skb),

@@ -16,6 +16,7 @@ mod event;
 mod figures;
 mod flow_cache;
 mod fragment;
+mod history;
 mod ingress;
 mod kernel;
 mod maps;
@@ -51,13 +52,16 @@ pub use maps::{SOCK_ORIGIN, UDP_ORIGIN};
 pub use nat::masquerade;
 pub use neighbour::answer_neighbour;
 pub use packet::Skb;
-pub use policy::{may_enter, may_pass};
+pub use policy::{Hook, guard_ingress, may_enter, may_leave_node, may_pass};
 pub use port::avoid_host_collision;
 pub use reverse::reverse;
 pub use rewrite::Field;
 pub use serve::{Served, is_here, serve};
 pub use socket::SockAddrHook;
-pub use source::{has_hidden_packet, has_tunnel_port, is_for_tunnel, is_misplaced, is_of_vlan, is_pods, may_tunnel};
+pub use source::{
+    DECRYPTED, has_hidden_packet, has_tunnel_port, is_for_tunnel, is_in_clear, is_misplaced, is_of_vlan, is_pods,
+    may_tunnel, requires_encryption, take_decrypted,
+};
 pub use verdict::{DropReason, SockVerdict, TcVerdict, run_tc};
 pub use xdp::relay;
 

@@ -9,8 +9,8 @@ use skep_abi::{
     Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockKey, Capture, Config, Counter,
     Ct, CtBucket, CtKey, Egress, Endpoint, F_MMAPABLE, F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey, FragmentPorts,
     Ip, Link, MaglevRow, Metric, NatFlow, NatKey, Origin, PacketHeader, Peer, PodNetns, PolicyEpoch, PolicyKey,
-    PolicyRow, Remote, Resolved, ResolvedKey, RouteKey, RuleKey, ServiceFigures, SockOrigin, Source, Svc, SvcKey,
-    UdpOriginKey, Versioned, WATCHES_MAX, size,
+    PolicyRow, Recent, RecentKey, Remote, Resolved, ResolvedKey, RouteKey, RuleKey, ServiceFigures, SockOrigin, Source,
+    Svc, SvcKey, UdpOriginKey, Versioned, WATCHES_MAX, size,
 };
 use skep_logic::{CachedVerdict, Frame, Reply, Search, VERDICT_CACHE_ROWS};
 
@@ -93,6 +93,10 @@ pub static POLICY_HITS: PerCpuHashMap<RuleKey, u64, { size::POLICY_HITS }, { F_N
 pub static WATCHES: Array<FlowWatch, { WATCHES_MAX }> = Array::new();
 #[btf_map]
 pub static FLOW_EVENTS: RingBuf<FlowEvent, { size::FLOW_EVENTS }> = RingBuf::new();
+#[btf_map]
+pub static RECENT: LruHashMap<RecentKey, Recent, { size::RECENT }> = LruHashMap::new();
+#[btf_map]
+pub static RECENT_RATES: Array<u32, { size::RECENT_RATES }> = Array::new();
 #[btf_map]
 pub static GENERATIONS: Array<u64, { size::GENERATIONS }, { F_MMAPABLE as usize }> = Array::new();
 #[btf_map]

@@ -27,6 +27,10 @@ impl Opener {
 }
 
 pub(crate) const TCP_LISTEN: u32 = 10;
+/// [`End::netns`] of the node. The kernel takes any negative id for the packet's own namespace.
+pub(crate) const OWN_NETNS: u32 = u32::MAX;
+/// Flag of [`End::flags`]: the end is a Service's frontend, which opens no connection.
+pub(crate) const EP_FRONTEND: u32 = 1 << 16;
 
 /// Finds the end that opened the connection of a packet, whose socket belongs to a pod at one of
 /// the ends.
@@ -39,6 +43,9 @@ pub(crate) extern "C" fn find_opener(
     dst: *const End,
 ) -> Opener {
     arguments!(flow, src, dst or Opener::Unknown);
+    if dst.flags & EP_FRONTEND != 0 {
+        return Opener::Source;
+    }
     let (local, remote) = ((&flow.src, flow.src_port.to_ne()), (&flow.dst, flow.dst_port.to_ne()));
     let (netns, [by_pod, by_peer], (own, own_port), (peer, peer_port)) = if src.netns != 0 {
         (src.netns, [Opener::Source, Opener::Destination], local, remote)

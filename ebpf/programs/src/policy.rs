@@ -1,6 +1,7 @@
 //! Network policy: the tables in the kernel, and their enforcement.
 
 mod enforce;
+mod node;
 
 use aya_ebpf::{bindings::BPF_NOEXIST, btf_maps::lpm_trie::Key, helpers::bpf_ktime_get_coarse_ns};
 use skep_abi::{BlockKey, Ip, Peer, PolicyKey, PolicyRule, ResolvedKey, RuleKey};
@@ -9,6 +10,8 @@ use skep_logic::{
 };
 
 pub use self::enforce::{may_enter, may_pass};
+pub(crate) use self::node::may_call_frontend;
+pub use self::node::{Hook, guard_ingress, may_leave_node};
 use crate::Kernel;
 use crate::checked::arguments;
 use crate::maps::{

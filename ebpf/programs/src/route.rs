@@ -86,6 +86,15 @@ pub(crate) extern "C" fn reverse_tunnel(skb: *mut __sk_buff) -> bool {
 /// if the length in `fib` exceeds the route's MTU.
 #[inline(always)]
 pub(crate) fn fib_lookup(ctx: *mut c_void, src: &Ip, dst: &Ip, fib: &mut bpf_fib_lookup, flags: u32) -> bool {
+    // SAFETY: both members are integers. The lookup may overwrite the length.
+    let packet_len = unsafe { fib.__bindgen_anon_1.tot_len };
+    fib_result(ctx, src, dst, fib, flags) == i64::from(BPF_FIB_LKUP_RET_SUCCESS)
+        && (fib.family == AF_INET || fits_ipv6_route(fib, dst, packet_len))
+}
+
+/// The result of the helper `bpf_fib_lookup`.
+#[inline(always)]
+pub(crate) fn fib_result(ctx: *mut c_void, src: &Ip, dst: &Ip, fib: &mut bpf_fib_lookup, flags: u32) -> i64 {
     if dst.is_v4() {
         fib.family = AF_INET;
         fib.__bindgen_anon_3.ipv4_src = src.v4().to_ne();
@@ -95,12 +104,8 @@ pub(crate) fn fib_lookup(ctx: *mut c_void, src: &Ip, dst: &Ip, fib: &mut bpf_fib
         fib.__bindgen_anon_3.ipv6_src = src.words();
         fib.__bindgen_anon_4.ipv6_dst = dst.words();
     }
-    // SAFETY: both members are integers. The lookup may overwrite the length.
-    let packet_len = unsafe { fib.__bindgen_anon_1.tot_len };
-    let len = size_of::<bpf_fib_lookup>() as i32;
     // SAFETY: context and parameters are valid for the call, and the length is correct.
-    let found = unsafe { lookup(ctx, fib, len, flags) };
-    found == i64::from(BPF_FIB_LKUP_RET_SUCCESS) && (fib.family == AF_INET || fits_ipv6_route(fib, dst, packet_len))
+    unsafe { lookup(ctx, fib, size_of::<bpf_fib_lookup>() as i32, flags) }
 }
 
 /// Sends the packet out of an interface to a next hop. An IPv4 address is in the first word.

@@ -16,7 +16,7 @@ use skep_logic::{Previous, Selected, Selection, find, is_hashed, is_service_addr
 
 use crate::checked::arguments;
 use crate::connection::now_us;
-use crate::event::report;
+use crate::event::report_and_keep;
 use crate::figures::{FLOW, REFUSED, add_figure};
 use crate::maps::POD_NETNS;
 use crate::{Kernel, SOCK_ORIGIN, SockVerdict, UDP_ORIGIN, config, count, debugging, is_followed, is_watched};
@@ -178,10 +178,8 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
         if why as u32 == Metric::DropNoBackend as u32 {
             add_figure(chosen.service, REFUSED, 0);
         }
-        if is_watched() {
-            let reason = if why as u32 == Metric::Rejected as u32 { REASON_UNKNOWN_PORT } else { why as u32 };
-            report_call(self.0.sock_addr, dst, chosen, reason);
-        }
+        let reason = if why as u32 == Metric::Rejected as u32 { REASON_UNKNOWN_PORT } else { why as u32 };
+        report_call(self.0.sock_addr, dst, chosen, reason);
         if debugging() {
             if V6 {
                 log_refusal6(dst, why as u32)
@@ -291,7 +289,7 @@ extern "C" fn report_call(
     let (addr, dst_port, service_port) =
         if verdict == FLOW_REFUSED { (dst.addr, dst.port, Be16::new(0)) } else { (chosen.addr, chosen.port, dst.port) };
     let (proto, service) = (dst.proto, chosen.service);
-    report(&mut FlowEvent {
+    report_and_keep(&mut FlowEvent {
         netns,
         dst: addr,
         service,

@@ -1,14 +1,48 @@
 //! Source address validation. NetworkPolicies identify peers by that address (ADR 295).
 
 use aya_ebpf::bindings::__sk_buff;
-use skep_abi::{Be16, Ip, PROTO_UDP, REMOTE_NODE, REMOTE_PODS, TUNNEL_PORT};
+use skep_abi::{Be16, CONFIG_ENCRYPTED, CONFIG_MIXED_ROUTING, Ip, PROTO_UDP, REMOTE_NODE, REMOTE_PODS, TUNNEL_PORT};
 use skep_logic::{ETH_LEN, Frame, Packet as _, Part};
 
 use crate::checked::arguments;
 use crate::{Skb, config, endpoint, remote};
 
+/// The mark of a tunnel packet from its WireGuard device to the tunnel's.
+pub const DECRYPTED: u32 = 0x736b_7077;
+
+/// Whether tunnel packets must travel inside WireGuard (ADR 324).
+#[inline(always)]
+pub fn requires_encryption() -> bool {
+    config().is_some_and(|config| config.flags & CONFIG_ENCRYPTED != 0)
+}
+
+/// Whether a packet has come through WireGuard. Clears the mark that says so.
+#[inline(always)]
+pub fn take_decrypted(skb: &Skb) -> bool {
+    let is_decrypted = skb.mark() == DECRYPTED;
+    if is_decrypted {
+        skb.set_mark(0);
+    }
+    is_decrypted
+}
+
+/// Whether a packet that leaves by an external interface should have been encrypted. Until the
+/// node knows the pod CIDRs, that is true of all that its pods send.
+#[inline(always)]
+pub fn is_in_clear(frame: &Frame) -> bool {
+    requires_encryption() && belongs_in_tunnel(frame)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn belongs_in_tunnel(frame: *const Frame) -> bool {
+    arguments!(frame or true);
+    let (src, to) = (&frame.ip.src, remote(&frame.ip.dst).map_or(0, |remote| remote.flags));
+    to & REMOTE_PODS != 0 || endpoint(src).is_some() && (to & REMOTE_NODE != 0 || !is_pods(src))
+}
+
 /// Whether a packet on an external interface spoofs a pod address: that of a local pod or, in
-/// tunnel mode, of any pod.
+/// tunnel mode, of any pod. With encryption, nodes too reach pods only through the tunnel.
 #[inline(always)]
 pub fn is_misplaced(skb: &Skb, frame: &Frame) -> bool {
     has_misplaced_source(skb.raw(), frame)
@@ -19,12 +53,16 @@ pub fn is_misplaced(skb: &Skb, frame: &Frame) -> bool {
 extern "C" fn has_misplaced_source(skb: *mut __sk_buff, frame: *const Frame) -> bool {
     arguments!(frame or true);
     let src = &frame.ip.src;
-    match config().map_or(0, |config| config.overlay) {
+    match config().filter(|config| config.flags & CONFIG_MIXED_ROUTING == 0).map_or(0, |config| config.overlay) {
         0 => endpoint(src).is_some(),
         // `skep net explain` cannot make outer headers, so it runs `host_ingress` for the tunnel
         // too.
         // SAFETY: the context is valid for the whole program.
-        overlay => is_pods(src) && unsafe { (*skb).ifindex } != overlay,
+        overlay if unsafe { (*skb).ifindex } == overlay => false,
+        _ => remote(src).is_some_and(|source| {
+            source.flags & REMOTE_PODS != 0
+                || source.flags & REMOTE_NODE != 0 && requires_encryption() && endpoint(&frame.ip.dst).is_some()
+        }),
     }
 }
 
@@ -82,6 +120,6 @@ pub fn is_pods(addr: &Ip) -> bool {
 }
 
 #[inline(always)]
-fn has_tunnel() -> bool {
+pub(crate) fn has_tunnel() -> bool {
     config().is_some_and(|config| config.overlay != 0)
 }

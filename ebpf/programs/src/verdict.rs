@@ -51,6 +51,7 @@ pub enum DropReason {
     TunnelId = Metric::DropTunnelId as u32,
     TunnelPort = Metric::DropTunnelPort as u32,
     TunnelSource = Metric::DropTunnelSource as u32,
+    Unencrypted = Metric::DropUnencrypted as u32,
 }
 
 impl From<Malformed> for DropReason {

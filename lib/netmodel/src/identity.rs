@@ -12,7 +12,11 @@ pub(crate) type Labels = BTreeMap<String, String>;
 pub const ANYONE: u32 = 0;
 /// Every pod of every namespace.
 pub const ANY_POD: u32 = 1;
-/// Lower ids are wildcards.
+/// The node itself, as a subject.
+pub const NODE: u32 = 2;
+/// The rule for the node's failsafe ports.
+pub(crate) const FAILSAFE: u32 = 3;
+/// Lower ids are reserved.
 const ID_MIN: u32 = 16;
 
 /// The maximum length of an identity's text before it is truncated.

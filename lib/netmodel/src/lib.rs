@@ -5,9 +5,10 @@
 //! not depend on the order of the objects. Host ports of pods ([`HostPorts`]) are treated like
 //! Services. [`Adjustments`] add a node's ejections and slow starts to the result.
 //!
-//! [`PolicyModel`] takes Pods, Namespaces and both kinds of policies, and returns identities,
-//! address blocks and rows of rules. [`mod@reference`] evaluates the same objects directly, for
-//! tests. [`Nodes`] takes Nodes, and [`plan_routing`] computes routes and prefixes for one of them.
+//! [`PolicyModel`] takes Pods, Namespaces and all kinds of policies, and returns identities,
+//! address blocks and rows of rules. [`mod@reference`] evaluates the same objects directly, and
+//! [`suggest_policies`] derives policies from connections. [`Nodes`] takes Nodes, and
+//! [`plan_routing`] and [`plan_wireguard`] compute routes, prefixes and peers for one of them.
 //!
 //! An invalid field is reported as a [`Problem`], and the rest of the object is used. Other API
 //! servers may validate less than Skep's.
@@ -19,12 +20,14 @@
 
 mod adjust;
 mod claims;
+mod encryption;
 mod host_port;
 mod identity;
 mod maglev;
 mod model;
 mod name;
 mod node;
+mod observed;
 mod policy;
 mod problem;
 mod quota;
@@ -35,27 +38,35 @@ mod selector;
 mod service;
 mod slice;
 mod spec;
+mod suggest;
 mod traffic;
 mod translation;
 mod turns;
 
 pub use adjust::Adjustments;
+pub use encryption::{
+    Encryption, Keys, PublicKey, WIREGUARD_DEVICES, WIREGUARD_KEYS, WIREGUARD_POD_RANGES, WIREGUARD_ROTATE,
+    WireGuardPeer, WireGuardSpec, plan_wireguard, wireguard_ports,
+};
 pub use host_port::{HostPort, HostPorts};
-pub use identity::{ANY_POD, ANYONE};
+pub use identity::{ANY_POD, ANYONE, NODE};
 pub use maglev::{maglev_size, maglev_table};
 pub use model::{Change, Model, Outcome};
 pub use name::{ObjectName, PortName};
 pub use node::{NodeSpec, Nodes};
+pub use observed::{Connection, Observed, Owner, dns_server_pod};
 pub use policy::{
-    AUDIT, Action, Block, ClusterNetworkPolicy, ClusterPolicySpec, Direction, Enforcement, HAS_POLICIES, PeerIds,
-    PodGroup, PolicyDelta, PolicyModel, PolicyScope, PolicyState, Ports, Row, RowKey, Rule, Tier,
+    AUDIT, Action, Block, ClusterNetworkPolicy, ClusterPolicySpec, Direction, Enforcement, HAS_POLICIES,
+    NODE_POLICY_PREFIX, PeerIds, PodGroup, PolicyDelta, PolicyModel, PolicyScope, PolicyState, Ports, Row, RowKey,
+    Rule, Tier,
 };
 pub use problem::{Cause, Problem};
 pub use quota::{Quota, Refusal};
 pub use route_mtu::{NextHop, RouteMtu, plan_route_mtus};
-pub use routing::{Hop, RemoteKind, RemoteSpec, RouteSpec, RoutingMode, RoutingSpec, plan_routing};
+pub use routing::{Hop, RemoteKind, RemoteSpec, RouteSpec, RoutingMode, RoutingSpec, plan_mixed_routing, plan_routing};
 pub use skep_balancing::{Algorithm, Options, WEIGHT_DEFAULT, WEIGHTS};
 pub use spec::{Backend, BackendState, Ejection, Frontend, FrontendAddress, HealthCheck, Protocol, Scope, ServiceSpec};
+pub use suggest::suggest_policies;
 pub use traffic::NodeIdentity;
 pub use translation::ServiceTranslation;
 pub use turns::turns;

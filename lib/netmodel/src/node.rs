@@ -7,14 +7,14 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use serde::Serialize;
 
-use crate::ObjectName;
 use crate::problem::Problem;
+use crate::{Keys, ObjectName, PublicKey, WIREGUARD_KEYS, WIREGUARD_POD_RANGES, WIREGUARD_ROTATE};
 
 /// Type of the addresses that other nodes use.
 const INTERNAL: &str = "InternalIP";
 
-/// Addresses and pod CIDRs of a node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+/// Addresses, pod CIDRs and keys of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct NodeSpec {
     /// Its name.
     pub name: String,
@@ -22,6 +22,12 @@ pub struct NodeSpec {
     pub addresses: Vec<IpAddr>,
     /// Its pod CIDRs.
     pub pod_cidrs: Vec<IpNet>,
+    /// Its WireGuard keys.
+    pub keys: Keys,
+    /// Whether it is asked to rotate its key.
+    pub must_rotate: bool,
+    /// The pod ranges of the whole cluster, if the node has a key.
+    pub pod_ranges: Vec<IpNet>,
 }
 
 /// The known nodes.
@@ -41,8 +47,12 @@ impl Nodes {
         self.specs.values()
     }
 
-    /// Adds or updates a Node. Returns whether its addresses or pod CIDRs changed, and invalid
-    /// fields.
+    /// A node by its name.
+    pub fn get(&self, name: &str) -> Option<&NodeSpec> {
+        self.specs.get(name)
+    }
+
+    /// Adds or updates a Node. Returns whether its spec has changed, and invalid fields.
     pub fn upsert(&mut self, node: &Node) -> (bool, Vec<Problem>) {
         let mut problems = Vec::new();
         let Some(spec) = decode_node(node, &mut problems) else { return (false, problems) };
@@ -98,7 +108,18 @@ fn decode_node(node: &Node, problems: &mut Vec<Problem>) -> Option<NodeSpec> {
             Err(_) => problems.push(Problem::new("Node", &object, format!("spec.podCIDRs[{index}]"), text)),
         }
     }
-    Some(NodeSpec { name, addresses, pod_cidrs })
+    let annotation = |key: &str| node.metadata.annotations.as_ref()?.get(key);
+    let keys = WIREGUARD_KEYS.map(|slot| {
+        let text = annotation(slot)?;
+        let key = PublicKey::parse(text);
+        problems.extend(
+            key.is_none().then(|| Problem::new("Node", &object, format!("metadata.annotations[{slot}]"), text)),
+        );
+        key
+    });
+    let ranges = annotation(WIREGUARD_POD_RANGES).into_iter().flat_map(|text| text.split(','));
+    let pod_ranges = ranges.filter_map(|text| text.parse().ok()).collect();
+    Some(NodeSpec { name, addresses, pod_cidrs, keys, must_rotate: annotation(WIREGUARD_ROTATE).is_some(), pod_ranges })
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Computes identities and rows of rules from NetworkPolicies (networking.k8s.io/v1),
-//! ClusterNetworkPolicies, Pods and Namespaces.
+//! ClusterNetworkPolicies, NodeNetworkPolicies, Pods and Namespaces.
 
 pub(crate) mod cluster;
+pub(crate) mod failsafe;
 mod group;
 mod model;
 mod parse;
@@ -9,7 +10,7 @@ mod row;
 mod scope;
 mod state;
 
-pub use cluster::{ClusterNetworkPolicy, ClusterPolicySpec};
+pub use cluster::{ClusterNetworkPolicy, ClusterPolicySpec, NODE_POLICY_PREFIX};
 pub use model::{HAS_POLICIES, PolicyModel};
 pub use parse::AUDIT;
 pub use row::{Action, Block, Direction, Enforcement, Ports, Row, RowKey, Rule, Tier};

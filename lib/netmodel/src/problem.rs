@@ -2,7 +2,7 @@
 
 use skep_balancing::Invalid;
 
-use crate::ObjectName;
+use crate::{NODE_POLICY_PREFIX, ObjectName};
 
 /// A field that was ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
@@ -53,6 +53,10 @@ impl Problem {
     }
 
     pub(crate) fn limit(kind: &'static str, object: &ObjectName, field: &str, cause: Cause) -> Self {
-        Self { kind, object: object.clone(), field: field.to_owned(), cause }
+        let (kind, object) = match object.name.strip_prefix(NODE_POLICY_PREFIX) {
+            Some(name) => ("NodeNetworkPolicy", ObjectName::new("", name)),
+            None => (kind, object.clone()),
+        };
+        Self { kind, object, field: field.to_owned(), cause }
     }
 }

@@ -1,4 +1,5 @@
-//! Evaluates policies directly from the objects. Tests compare the compiled rows with it.
+//! Evaluates policies directly from the objects. Previews use it, and tests compare the compiled
+//! rows with it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,7 +10,9 @@ use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, Network
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use crate::identity::proto_number;
 use crate::policy::cluster::{ClusterPeer, ClusterRule, ProtocolMatch};
+use crate::policy::failsafe::failsafe;
 use crate::{ClusterNetworkPolicy, Direction};
 
 /// All relevant objects.
@@ -21,7 +24,8 @@ pub struct Cluster {
     pub pods: Vec<Pod>,
     /// NetworkPolicies.
     pub policies: Vec<NetworkPolicy>,
-    /// ClusterNetworkPolicies, without peers that select nodes or domain names.
+    /// ClusterNetworkPolicies and NodeNetworkPolicies, without peers that select nodes or domain
+    /// names.
     pub cluster_policies: Vec<ClusterNetworkPolicy>,
 }
 
@@ -55,24 +59,49 @@ pub fn allowed(cluster: &Cluster, from: Party<'_>, to: Party<'_>, target: Target
 pub fn allowed_in(cluster: &Cluster, direction: Direction, from: Party<'_>, to: Party<'_>, target: Target<'_>) -> bool {
     let (own, other) = if direction == Direction::Ingress { (to, from) } else { (from, to) };
     let Some(pod) = own.pod.filter(|_| from.address != to.address) else { return true };
-    let tier = |name: &str| {
-        let policies = cluster.cluster_policies.iter().map(|policy| &policy.spec);
-        let policies = policies.filter(|spec| spec.tier == name && cluster_peer(cluster, &spec.subject, own));
-        let rules = policies.flat_map(|spec| {
-            let rules = if direction == Direction::Ingress { &spec.ingress } else { &spec.egress };
-            rules.iter().enumerate().map(|(index, rule)| (spec.priority, index, rule))
-        });
-        let matching = rules.filter(|(_, _, rule)| cluster_rule(cluster, rule, other, to, target));
-        // The API leaves the order within one priority to the implementation.
-        let order = |action: &str| ["Deny", "Pass", "Accept"].iter().position(|one| *one == action);
-        let (_, _, first) = matching.min_by_key(|(priority, index, rule)| (*priority, *index, order(&rule.action)))?;
-        (first.action != "Pass").then(|| first.action == "Accept")
-    };
+    let policies = cluster.cluster_policies.iter().filter(|policy| cluster_peer(cluster, &policy.spec.subject, own));
+    let tier = |name| tier(cluster, policies.clone(), (name, direction), [other, to], target);
     let namespaced = || match direction {
         Direction::Ingress => enters(cluster, from, pod, target),
         Direction::Egress => leaves(cluster, pod, to, target),
     };
     tier("Admin").or_else(namespaced).or_else(|| tier("Baseline")).unwrap_or(true)
+}
+
+/// Whether the NodeNetworkPolicies that select a node with these labels allow a connection: for
+/// ingress the node is `to`, and for egress `from`.
+pub fn allowed_at_node(
+    cluster: &Cluster,
+    (labels, direction): (&BTreeMap<String, String>, Direction),
+    from: Party<'_>,
+    to: Party<'_>,
+    target: Target<'_>,
+) -> bool {
+    let other = if direction == Direction::Ingress { from } else { to };
+    let policies = cluster.cluster_policies.iter().filter(|policy| policy.has_subject_node(labels));
+    let tier = |name| tier(cluster, policies.clone(), (name, direction), [other, to], target);
+    let mut failsafe = failsafe(direction, policies.clone().flat_map(|policy| policy.spec.failsafe.iter().copied()));
+    failsafe.any(|ports| Some(ports.proto) == proto_number(Some(target.protocol)) && ports.port == target.port)
+        || tier("Admin").or_else(|| tier("Baseline")).unwrap_or(true)
+}
+
+/// The verdict of the first matching rule in a tier. `None` if there is none, or it passes.
+fn tier<'a>(
+    cluster: &Cluster,
+    policies: impl Iterator<Item = &'a ClusterNetworkPolicy>,
+    (name, direction): (&str, Direction),
+    [other, to]: [Party<'_>; 2],
+    target: Target<'_>,
+) -> Option<bool> {
+    let rules = policies.map(|policy| &policy.spec).filter(|spec| spec.tier == name).flat_map(|spec| {
+        let rules = if direction == Direction::Ingress { &spec.ingress } else { &spec.egress };
+        rules.iter().enumerate().map(|(index, rule)| (spec.priority, index, rule))
+    });
+    let matching = rules.filter(|(_, _, rule)| cluster_rule(cluster, rule, other, to, target));
+    // The API leaves the order within one priority to the implementation.
+    let order = |action: &str| ["Deny", "Pass", "Accept"].iter().position(|one| *one == action);
+    let (_, _, first) = matching.min_by_key(|(priority, index, rule)| (*priority, *index, order(&rule.action)))?;
+    (first.action != "Pass").then(|| first.action == "Accept")
 }
 
 fn cluster_rule(cluster: &Cluster, rule: &ClusterRule, other: Party<'_>, to: Party<'_>, target: Target<'_>) -> bool {

@@ -86,6 +86,16 @@ pub fn plan_routing<'a>(
     mode: RoutingMode,
     listed: &[IpNet],
 ) -> RoutingSpec {
+    plan_mixed_routing(nodes, own, |_| mode == RoutingMode::Vxlan, listed)
+}
+
+/// As [`plan_routing`], with a tunnel to the nodes whose tunnel endpoint `is_tunneled`.
+pub fn plan_mixed_routing<'a>(
+    nodes: impl IntoIterator<Item = &'a NodeSpec>,
+    own: &str,
+    is_tunneled: impl Fn(IpAddr) -> bool,
+    listed: &[IpNet],
+) -> RoutingSpec {
     // The node itself comes first, so that no other node can claim its prefixes.
     let mut nodes: Vec<&NodeSpec> = nodes.into_iter().collect();
     nodes.sort_by_key(|node| (node.name != own, node.name.as_str()));
@@ -94,11 +104,11 @@ pub fn plan_routing<'a>(
     let mut draft = Draft::default();
     for node in nodes {
         let is_own = node.name == own;
-        let tunnel = mode == RoutingMode::Vxlan && !is_own;
         let Some(end) = preferred(&node.addresses, family) else {
             draft.problems.push(format!("node {} has no address to route its pods through", node.name));
             continue;
         };
+        let tunnel = !is_own && is_tunneled(end);
         for &address in &node.addresses {
             draft.claim(RemoteKind::Node, address.into(), node, if tunnel { end } else { address }, tunnel);
         }

@@ -19,7 +19,10 @@ use kube::{Resource, ResourceExt as _};
 use prost::Message as _;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use skep_netmodel::{AUDIT, ClusterNetworkPolicy, HAS_POLICIES, ObjectName, WEIGHTS};
+use skep_netmodel::{
+    AUDIT, ClusterNetworkPolicy, HAS_POLICIES, ObjectName, WEIGHTS, WIREGUARD_KEYS, WIREGUARD_POD_RANGES,
+    WIREGUARD_ROTATE,
+};
 
 use crate::entry::{Key, hash};
 use crate::v1::{self, Entry, Kind};
@@ -31,6 +34,8 @@ const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 /// The prefix of the annotations of a Service that nodes read.
 const SERVICE_ANNOTATIONS: &str = "service.skep.io/";
 const INTERNAL_IP: &str = "InternalIP";
+/// No valid annotation of a Node that other nodes read is longer.
+const NODE_ANNOTATION_LEN_MAX: usize = 128;
 
 /// A kind of object in the stream.
 pub trait Streamed: Resource<DynamicType = ()> + Default + Send + Sync + 'static {
@@ -98,23 +103,26 @@ impl Streamed for Node {
         let addresses = status.iter().flat_map(|status| status.addresses.iter().flatten());
         let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
         let listed = spec.and_then(|spec| spec.pod_cidrs.clone()).filter(|cidrs| !cidrs.is_empty());
+        let annotations = WIREGUARD_KEYS.into_iter().chain([WIREGUARD_ROTATE, WIREGUARD_POD_RANGES]);
+        let annotation = |key| Some(self.annotations().get(key)?.chars().take(NODE_ANNOTATION_LEN_MAX).collect());
         let node = v1::Node {
             addresses: addresses.filter(|one| one.type_ == INTERNAL_IP).map(|one| one.address.clone()).collect(),
             pod_cidrs: listed.unwrap_or_else(|| spec.and_then(|spec| spec.pod_cidr.clone()).into_iter().collect()),
             is_ready: conditions.any(|one| one.type_ == "Ready" && one.status == "True"),
+            annotations: annotations.filter_map(|key| Some((key.to_owned(), annotation(key)?))).collect(),
         };
         Some(node.encode_to_vec().into())
     }
 
     fn from_value(value: &[u8], _: &str) -> Option<Self> {
-        let v1::Node { addresses, pod_cidrs, is_ready } = v1::Node::decode(value).ok()?;
+        let v1::Node { addresses, pod_cidrs, is_ready, annotations } = v1::Node::decode(value).ok()?;
         let addresses = addresses.into_iter().map(|address| NodeAddress { address, type_: INTERNAL_IP.to_owned() });
         let ready = NodeCondition { type_: "Ready".to_owned(), status: "True".to_owned(), ..Default::default() };
         let conditions = is_ready.then(|| vec![ready]);
         Some(Self {
             spec: Some(NodeSpec { pod_cidrs: Some(pod_cidrs), ..NodeSpec::default() }),
             status: Some(NodeStatus { addresses: Some(addresses.collect()), conditions, ..NodeStatus::default() }),
-            ..Self::default()
+            metadata: ObjectMeta { annotations: Some(annotations), ..ObjectMeta::default() },
         })
     }
 }

@@ -1,11 +1,57 @@
-//! The JSON that servers send to `skep net lag`, `wait` and `service history`.
+//! The JSON that servers send to `skep net lag`, `wait`, `service history`, `policy preview` and
+//! `policy suggest`.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// The first segment of the paths: `/network/lag`, `/network/wait/RESOURCE/NAMESPACE/NAME` and
-/// `/network/history/NAMESPACE/NAME`.
+/// The first segment of the paths: `/network/lag`, `/network/wait/RESOURCE/NAMESPACE/NAME`,
+/// `/network/history/NAMESPACE/NAME`, `/network/suggest/NAMESPACE/SECONDS`, and
+/// `/network/preview/SECONDS`, to which a list of policies is posted.
 pub const PREFIX: &str = "network";
+
+/// The field manager of dry runs that only validate a policy, and get no preview as warnings.
+pub const PREVIEW_MANAGER: &str = "skep-preview";
+
+/// The open and recent connections that pass now, and that some policies would deny.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Preview {
+    /// Open ones first, and then the latest.
+    pub denied: Vec<Denied>,
+    /// Whether connections that nodes have seen went unchecked.
+    pub is_partial: bool,
+    /// Why the list may be incomplete or too long, as sentences.
+    pub notes: Vec<String>,
+}
+
+/// Connections from one end to a port.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Denied {
+    /// Seconds since the last one. `None` if one is open.
+    pub age_s: Option<u32>,
+    /// `namespace/name` of a pod, `node NAME`, an address, or a placeholder for a pod that the user
+    /// may not list.
+    pub source: String,
+    /// Like the source, or a domain name.
+    pub destination: String,
+    /// The destination's port.
+    pub port: u16,
+    /// `TCP`, `UDP` or `SCTP`.
+    pub protocol: String,
+    /// `egress` if the source's policies would deny it, and `ingress` for the destination's.
+    pub direction: String,
+}
+
+/// NetworkPolicies that allow the open and recent connections of a namespace.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Suggestion {
+    /// The policies.
+    pub policies: Vec<k8s_openapi::api::networking::v1::NetworkPolicy>,
+    /// Why they may be incomplete, as sentences.
+    pub notes: Vec<String>,
+}
 
 /// How far each node is.
 #[derive(Debug, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! Logging set-up, traces, and the metric registry.
+//! Logging set-up, rotated log files, traces, and the metric registry.
 //!
 //! A binary calls [`init`] once, and [`finish_traces`] on exit. Metric families are statics that
 //! register themselves with their [`Component`], or with [`Registry::global`] if they describe the
@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 mod component;
+mod file;
 mod logging;
 mod metrics;
 mod process;
@@ -19,6 +20,7 @@ mod text;
 mod traces;
 
 pub use component::Component;
+pub use file::{LogFile, LogFileOptions};
 pub use logging::{InitError, Settings, init};
 pub use metrics::{Buckets, Counter, Family, Gauge, Histogram, Histograms, Labels, Registry};
 pub use text::{CONTENT_TYPE, Distribution, Sample, labels, write_histograms, write_metric};

@@ -6,6 +6,8 @@ use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use skep_netmodel::WIREGUARD_DEVICES;
+
 use crate::error::Context as _;
 use crate::load::Programs;
 use crate::pin::Pins;
@@ -59,6 +61,8 @@ pub(crate) static AT_L3_UPLINK: AtLink<5> = [
 /// At the tunnel's device. There is only one, so the pin names have no ifindex.
 pub(crate) static AT_OVERLAY: AtLink =
     [("overlay_egress", "overlay_egress", TCX_EGRESS), ("overlay_ingress", "overlay_ingress", TCX_INGRESS)];
+/// At Skep's WireGuard devices.
+pub(crate) static AT_WIREGUARD: AtLink<1> = [("wireguard_", "wg_ingress", TCX_INGRESS)];
 
 /// In the drivers of these interfaces.
 const IN_DRIVER: AtLink<1> = [("xdp_", "host_xdp", XDP)];
@@ -131,6 +135,16 @@ pub(crate) fn attach_overlay(pins: &Pins, programs: &Programs, ifindex: Option<u
     })
 }
 
+/// Skep's WireGuard devices in the calling thread's network namespace.
+pub(crate) fn wireguard_links() -> Vec<u32> {
+    WIREGUARD_DEVICES.iter().filter_map(|name| link_index(name).ok()).collect()
+}
+
+/// Attaches the program of a WireGuard device.
+pub(crate) fn attach_wireguard(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
+    attach_link(pins, programs, &AT_WIREGUARD, ifindex)
+}
+
 /// Attaches the programs of a pod's veth or netkit pair, by its host side.
 pub(crate) fn attach_pod(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
     attach_link(pins, programs, &AT_POD, ifindex)?;
@@ -184,7 +198,10 @@ fn find_uplink(name: &str) -> Option<(u32, &'static str, u32)> {
 /// interfaces that no longer exist.
 pub(crate) fn adopt_links(pins: &Pins, programs: &Programs) -> Result<(), Error> {
     for name in pins.links()? {
-        let known = find(&AT_POD, &name).or_else(|| find(&AT_NETKIT, &name)).or_else(|| find_uplink(&name));
+        let known = [&AT_POD[..], &AT_NETKIT, &AT_WIREGUARD]
+            .iter()
+            .find_map(|all| find(all, &name))
+            .or_else(|| find_uplink(&name));
         let Some((ifindex, program, attach_type)) = known else { continue };
         let path = pins.link(&name);
         if !replace(&path, programs.get(program).as_fd(), &Target::link(ifindex, attach_type))? {

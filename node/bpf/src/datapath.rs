@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::Flock;
 use skep_abi::{
-    ABI_VERSION, BACKENDS, Backend, CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_FOREIGN, CONFIG_MASQUERADE, Config, EP_EGRESS,
-    EP_INGRESS, Ip, MAGLEV, MaglevRow, NAME_SERVICE, Name, NameKey, OVERLAY_VNI, PROTO_UDP,
+    ABI_VERSION, BACKENDS, Backend, CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_FOREIGN, CONFIG_MASQUERADE,
+    CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, Config, EP_EGRESS, EP_INGRESS, Ip, MAGLEV, MaglevRow, NAME_SERVICE, Name,
+    NameKey, OVERLAY_VNI, PROTO_UDP,
 };
 use skep_netmodel::{Change, RemoteSpec, ServiceSpec};
 use skep_tables::{Difference, Full, Limits, Plan, Tables};
@@ -46,6 +47,7 @@ pub struct Datapath {
 pub(crate) struct AttachPoints {
     cgroup: PathBuf,
     pub(crate) overlay: Option<u32>,
+    wireguard: Vec<u32>,
     pub(crate) xdp: Xdp,
 }
 
@@ -104,6 +106,7 @@ impl Datapath {
         let attach_points = AttachPoints {
             cgroup: options.cgroup.clone(),
             overlay: options.overlay.as_deref().map(attach::link_index).transpose()?,
+            wireguard: attach::wireguard_links(),
             xdp: options.xdp,
         };
         let config = write_config(&inspector, options, &attach_points)?;
@@ -401,6 +404,7 @@ impl AttachPoints {
     pub(crate) fn attach(&self, pins: &Pins, programs: &Programs) -> Result<(), Error> {
         attach::attach_cgroup(pins, programs, &self.cgroup)?;
         attach::adopt_links(pins, programs)?;
+        self.wireguard.iter().try_for_each(|&ifindex| attach::attach_wireguard(pins, programs, ifindex))?;
         attach::attach_overlay(pins, programs, self.overlay)
     }
 
@@ -501,7 +505,9 @@ fn write_config(inspector: &Inspector, options: &Options, attach_points: &Attach
     let held = inspector.maps.config.get(&0)?.unwrap_or_default();
     let config = Config {
         netns_cookie: probe::netns_cookie()?,
-        flags: held.flags & (CONFIG_DEBUG | CONFIG_EGRESS)
+        flags: held.flags & (CONFIG_DEBUG | CONFIG_EGRESS | CONFIG_NODE_POLICY)
+            | if options.requires_encryption { CONFIG_ENCRYPTED } else { 0 }
+            | if options.has_mixed_routing { CONFIG_MIXED_ROUTING } else { 0 }
             | if options.foreign_pods { CONFIG_FOREIGN } else { 0 }
             | if options.masquerade { CONFIG_MASQUERADE } else { 0 },
         abi: ABI_VERSION,

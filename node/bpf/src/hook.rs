@@ -9,7 +9,10 @@ use std::path::Path;
 use skep_abi::CONFIG_FOREIGN;
 use skep_tables::Difference;
 
-use crate::attach::{AT_CGROUP, AT_L3_UPLINK, AT_OVERLAY, AT_POD, AT_UPLINK, TCX_EGRESS, TCX_INGRESS, l3_links};
+use crate::attach::{
+    AT_CGROUP, AT_L3_UPLINK, AT_OVERLAY, AT_POD, AT_UPLINK, AT_WIREGUARD, TCX_EGRESS, TCX_INGRESS, l3_links,
+    wireguard_links,
+};
 use crate::error::Context as _;
 use crate::{Error, Inspector, sys};
 
@@ -132,6 +135,7 @@ impl Inspector {
         let expected = |ifindex| if l3_links.contains(&ifindex) { &AT_L3_UPLINK[..] } else { &AT_UPLINK[..] };
         let uplinks = self.maps.links.dump()?.into_iter().map(|(ifindex, _)| (ifindex, expected(ifindex)));
         let links = uplinks.chain((overlay != 0).then_some((overlay, &AT_OVERLAY[..])));
+        let links = links.chain(wireguard_links().into_iter().map(|ifindex| (ifindex, &AT_WIREGUARD[..])));
         Ok(pods.chain(links.map(|(ifindex, hooks)| (ifindex, (link_name(ifindex), hooks)))).collect())
     }
 }

@@ -30,6 +30,7 @@ mod events;
 mod explain;
 mod flows;
 mod grow;
+mod history;
 mod hook;
 mod inspect;
 mod load;
@@ -72,7 +73,7 @@ pub use reconnect::reconnect_udp_sockets;
 pub use remote::RemoteRow;
 pub use skep_abi::{
     BackendKey, Be16, FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowWatch,
-    OVERLAY_VNI, SNAP_LEN_MAX, TUNNEL_PORT, WATCHED_SERVICES_MAX, WATCHES_MAX, reason_name,
+    Metric, OVERLAY_VNI, SNAP_LEN_MAX, TUNNEL_PORT, WATCHED_SERVICES_MAX, WATCHES_MAX, reason_name,
 };
 pub use sockets::{RemovedBackend, UdpSocketId};
 pub use stack::NeighbourRow;

@@ -24,7 +24,7 @@ macro_rules! object {
     };
 }
 
-static OBJECTS: [Object; 10] = [
+static OBJECTS: [Object; 11] = [
     (
         "cgroup_sock",
         object!("cgroup_sock"),
@@ -50,6 +50,7 @@ static OBJECTS: [Object; 10] = [
     ("overlay_ingress", object!("overlay_ingress"), &["overlay_ingress"]),
     ("overlay_egress", object!("overlay_egress"), &["overlay_egress"]),
     ("l3", object!("l3"), &["l3_ingress", "l3_egress", "l3_strip"]),
+    ("wireguard", object!("wireguard"), &["wg_ingress"]),
 ];
 
 /// The loaded programs.

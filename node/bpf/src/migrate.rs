@@ -10,7 +10,8 @@ use std::{fs, io};
 
 use skep_abi::{
     ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CONNECTIONS, CT, CT_CACHE, CT_SHARE, DOMAINS, EGRESS, FIGURES, FRAGMENTS,
-    LOGS, MAPS, METRICS, MapKind, MapSpec, NAMES, NAT, POLICY_HITS, POLICY_STATE, RESOLVED, SOCK_ORIGIN, UDP_ORIGIN,
+    LOGS, MAPS, METRICS, MapKind, MapSpec, NAMES, NAT, POLICY_HITS, POLICY_STATE, RECENT, RESOLVED, SOCK_ORIGIN,
+    UDP_ORIGIN,
 };
 
 use crate::error::Context as _;
@@ -19,7 +20,8 @@ use crate::pin::{Pins, difference, is_fixed};
 use crate::{Error, sys};
 
 /// Maps that are kept, and the consequence if one cannot be.
-const KEPT: [(MapSpec, &str); 19] = [
+const KEPT: [(MapSpec, &str); 20] = [
+    (RECENT, "the flow history is lost"),
     (NAMES, "services and pods get new ids"),
     (POLICY_STATE, "open connections are evaluated again at the next change of policy"),
     (DOMAINS, "answers briefly allow no address"),

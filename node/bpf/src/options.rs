@@ -17,6 +17,10 @@ pub struct Options {
     pub cgroup: PathBuf,
     /// The tunnel device, in the calling thread's network namespace; `None` with native routing.
     pub overlay: Option<String>,
+    /// Whether some nodes are reached without the tunnel, although there is one.
+    pub has_mixed_routing: bool,
+    /// Whether the tunnel's packets are dropped outside WireGuard.
+    pub requires_encryption: bool,
     /// Whether pod traffic that leaves the cluster is masqueraded (SNAT).
     pub masquerade: bool,
     /// SNAT source ports. Sockets and node ports must not use them.
@@ -55,6 +59,8 @@ impl Options {
             pin_dir: pin_dir.into(),
             cgroup: cgroup.into(),
             overlay: None,
+            has_mixed_routing: false,
+            requires_encryption: false,
             masquerade: false,
             // Above the ports of the kubelet API, of health checks and of metrics.
             nat_ports: 11_000..=29_999,

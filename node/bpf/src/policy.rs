@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use skep_abi::{
     ACTION_DENY, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCK_OF_NAMESPACES, Be16, BlockKey, BlockPrefix, EP_EGRESS,
-    EP_INGRESS, Endpoint, Ip, NAME_POLICY, Name, NameKey, PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS,
-    POLICY_EGRESS, POLICY_INGRESS, PolicyEpoch, PolicyKey, PolicyPrefix, PolicyRow, PolicyRule,
+    EP_INGRESS, Endpoint, Ip, Metric, NAME_POLICY, Name, NameKey, PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS,
+    POLICY_EGRESS, POLICY_INGRESS, PolicyEpoch, PolicyKey, PolicyPrefix, PolicyRow, PolicyRule, SUBJECT_NODE,
 };
 use skep_netmodel::{PolicyDelta, PolicyState, ServiceSpec};
 use skep_tables::{
@@ -135,20 +135,26 @@ impl Inspector {
         Ok(verify_node_addresses(addresses, &self.node_addresses()?))
     }
 
-    /// The rule that denies a connection at its destination (`is_ingress`) or at its source, as
-    /// [`rule_text`] writes it. With `is_audit`, the rule that would. `proto` is an IANA number.
+    /// The rule that has denied a connection, as [`rule_text`] writes it. `reason` is a drop
+    /// reason. With `is_audit`, the rule that would. `proto` is an IANA number.
     ///
     /// # Errors
     /// A map cannot be read.
     pub fn denying_rule(
         &self,
         (from, to, proto): (IpAddr, SocketAddr, u8),
-        is_ingress: bool,
+        reason: Metric,
         is_audit: bool,
     ) -> Result<Option<String>, Error> {
-        let direction =
-            if is_ingress { POLICY_INGRESS } else { POLICY_EGRESS } | if is_audit { POLICY_AUDIT } else { 0 };
-        let rows = self.matching_rows(from, to, proto, direction)?.into_iter().map(|(_, row)| row);
+        let (is_node, direction) = match reason {
+            Metric::DropIngressPolicy => (false, POLICY_INGRESS),
+            Metric::DropEgressPolicy => (false, POLICY_EGRESS),
+            Metric::DropNodeIngressPolicy => (true, POLICY_INGRESS),
+            Metric::DropNodeEgressPolicy => (true, POLICY_EGRESS),
+            _ => return Ok(None),
+        };
+        let direction = direction | if is_audit { POLICY_AUDIT } else { 0 };
+        let rows = self.matching_rows((from, to, proto), direction, is_node)?.into_iter().map(|(_, row)| row);
         let rule = rows.fold(PolicyRow::default(), PolicyRow::merge).decider();
         (rule.action() == ACTION_DENY).then(|| self.rule_text(rule, direction)).transpose()
     }
@@ -161,21 +167,20 @@ impl Inspector {
     /// The rows that match a connection, as [`skep_logic::allows`] looks them up.
     pub(crate) fn matching_rows(
         &self,
-        from: IpAddr,
-        to: SocketAddr,
-        proto: u8,
+        (from, to, proto): (IpAddr, SocketAddr, u8),
         direction: u8,
+        is_node: bool,
     ) -> Result<Vec<(PolicyPrefix, PolicyRow)>, Error> {
         let (maps, version, port) = (&self.maps, self.maps.version()?, Be16::new(to.port()));
         let [own, addr] = if direction & POLICY_EGRESS == 0 { [to.ip(), from] } else { [from, to.ip()] }.map(Ip::from);
-        let subject = maps.identities.get_at(&own, version)?.identity;
+        let subject = if is_node { SUBJECT_NODE } else { maps.identities.get_at(&own, version)?.identity };
         let block = |owner| {
             maps.blocks.get_at(&BlockPrefix { bits: BLOCK_BITS_OWNER + 128, key: BlockKey { owner, addr } }, version)
         };
         let peer = maps.identities.get_at(&addr, version)?;
         let mut peers = BTreeSet::from([PEER_ANYONE, peer.namespace, peer.identity, block(BLOCK_OF_NAMESPACES)?]);
         peers.extend((peer.identity != 0).then_some(PEER_ANY_POD));
-        if direction & POLICY_EGRESS != 0 {
+        if is_node || direction & POLICY_EGRESS != 0 {
             peers.insert(block(BLOCK_OF_CLUSTER)?);
             peers.extend(self.resolved_by(own, addr)?.into_iter().flat_map(|value| value.patterns_at(now_s())));
         }
@@ -197,6 +202,7 @@ impl Inspector {
             peers: peers.map(|(address, peer)| (address, (peer.identity, peer.namespace))).collect(),
             domains: maps.domains.dump()?.into_iter().map(|(name, id)| (name.as_str().to_owned(), id)).collect(),
             blocks: maps.blocks.dump_at(version)?.collect(),
+            node: self.config()?.node_policy(),
             endpoints: endpoints
                 .map(|(address, endpoint)| (IpAddr::from(address), endpoint.flags & ENFORCED))
                 .collect(),
@@ -228,9 +234,12 @@ fn write(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<(), Error>
         maps.roll_back()?;
     }
     set_flags(maps, plan, !0)?;
+    // The node has no rows unless a policy selects it, and would be isolated without them.
+    plan.node.map_or(Ok(()), |flags| set_node_flags(state, maps, flags & state.config.node_policy()))?;
     if plan.versioned_changes() > 0 {
         maps.commit(plan)?;
     }
+    plan.node.map_or(Ok(()), |flags| set_node_flags(state, maps, flags))?;
     set_flags(maps, plan, !ENFORCED)?;
     state.enforced.extend(plan.endpoints.iter().copied());
     for address in &plan.removed_endpoints {
@@ -259,6 +268,11 @@ fn write(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<(), Error>
         }
     }
     Ok(())
+}
+
+fn set_node_flags(state: &mut State, maps: &Maps, flags: u32) -> Result<(), Error> {
+    state.config.set_node_policy(flags);
+    maps.config.put(&0, &state.config)
 }
 
 /// Gives the plan's endpoints their flags, and of those that they have the ones in `kept`.

@@ -6,6 +6,7 @@
 
 use std::collections::HashSet;
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use skep_abi::{Be16, Ip, Ip4, PROTO_TCP, PROTO_UDP, SOCK_ORIGIN, SockOrigin};
@@ -21,6 +22,8 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
 /// `TCP_ESTABLISHED`, which connected UDP sockets have too, and `TCP_SYN_SENT`.
 const CONNECTED: u32 = 1 << 1 | 1 << 2;
+const ESTABLISHED: u32 = 1 << 1;
+const LISTENING: u32 = 1 << 10;
 
 /// Attributes of a request: the socket storage of a map.
 const REQUEST_STORAGES: u16 = 2;
@@ -89,7 +92,7 @@ impl Inspector {
         let with_storage = attribute(REQUEST_STORAGES, &attribute(REQUEST_MAP, &storage.as_raw_fd().to_ne_bytes()));
         let mut found = Vec::new();
         for kind in [Kind::v4(PROTO_TCP), Kind::v6(PROTO_TCP)] {
-            let sockets = dump(&netlink, kind, &with_storage).context(|| "list sockets".to_owned())?;
+            let sockets = dump(&netlink, kind, CONNECTED, &with_storage).context(|| "list sockets".to_owned())?;
             found.extend(sockets.into_iter().map(|socket| (kind, socket)));
         }
         Ok((netlink, found))
@@ -101,8 +104,23 @@ pub(crate) fn connected_udp() -> io::Result<Vec<(UdpSocketId, (Ip, Be16))>> {
     let netlink = open(NETLINK_SOCK_DIAG)?;
     let mut found = Vec::new();
     for kind in [Kind::v4(PROTO_UDP), Kind::v6(PROTO_UDP)] {
-        for Socket { id, inode, .. } in dump(&netlink, kind, &[])? {
+        for Socket { id, inode, .. } in dump(&netlink, kind, CONNECTED, &[])? {
             found.push((UdpSocketId { inode, cookie: cookie(&id) }, destination(kind, &id)));
+        }
+    }
+    Ok(found)
+}
+
+/// The client and the server of each established TCP connection in the calling thread's network
+/// namespace. The local end is the server if a socket listens at its port.
+pub(crate) fn tcp_connections() -> io::Result<Vec<[SocketAddr; 2]>> {
+    let (netlink, mut listening, mut found) = (open(NETLINK_SOCK_DIAG)?, HashSet::new(), Vec::new());
+    let address = |(ip, port): (Ip, Be16)| SocketAddr::new(ip.into(), port.get());
+    for kind in [Kind::v4(PROTO_TCP), Kind::v6(PROTO_TCP)] {
+        listening.extend(dump(&netlink, kind, LISTENING, &[])?.iter().map(|it| source(kind, &it.id).1.get()));
+        for Socket { id, .. } in dump(&netlink, kind, ESTABLISHED, &[])? {
+            let (own, peer) = (address(source(kind, &id)), address(destination(kind, &id)));
+            found.push(if listening.contains(&own.port()) { [peer, own] } else { [own, peer] });
         }
     }
     Ok(found)
@@ -163,15 +181,21 @@ fn socket(payload: &[u8]) -> Option<Socket> {
     Some(Socket { id, inode, origin })
 }
 
-/// Destination of a socket. The id has ports and addresses in network order.
+fn source(kind: Kind, id: &SocketId) -> (Ip, Be16) {
+    end(kind, id, 0)
+}
+
 fn destination(kind: Kind, id: &SocketId) -> (Ip, Be16) {
-    const PORT: usize = 2;
-    const ADDRESS: usize = 20;
+    end(kind, id, 1)
+}
+
+/// The id has both ports and then both addresses, in network order.
+fn end(kind: Kind, id: &SocketId, index: usize) -> (Ip, Be16) {
     let mut addr = [0; 16];
-    addr.copy_from_slice(&id[ADDRESS..ADDRESS + 16]);
+    addr.copy_from_slice(&id[4 + 16 * index..][..16]);
     let four = Ip4([addr[0], addr[1], addr[2], addr[3]]);
     let addr = if kind.family == libc::AF_INET as u8 { Ip::from_v4(four) } else { Ip(addr) };
-    (addr, Be16::from_bytes([id[PORT], id[PORT + 1]]))
+    (addr, Be16::from_bytes([id[2 * index], id[2 * index + 1]]))
 }
 
 /// The socket's cookie: two words, the low one first.
@@ -181,9 +205,9 @@ fn cookie(id: &SocketId) -> u64 {
     u64::from(word(COOKIE)) | u64::from(word(COOKIE + 4)) << 32
 }
 
-/// The connected sockets of a kind. `attributes` ask for more about each.
-fn dump(netlink: &OwnedFd, kind: Kind, attributes: &[u8]) -> io::Result<Vec<Socket>> {
-    let request = [&request(kind, CONNECTED, &[0; ID_LEN]), attributes].concat();
+/// The sockets of a kind in some states. `attributes` ask for more about each.
+fn dump(netlink: &OwnedFd, kind: Kind, states: u32, attributes: &[u8]) -> io::Result<Vec<Socket>> {
+    let request = [&request(kind, states, &[0; ID_LEN]), attributes].concat();
     send(netlink, &message(SOCK_DIAG_BY_FAMILY, DUMP, &request))?;
     let mut found = Vec::new();
     let mut buffer = vec![0; 65_536];

@@ -10,7 +10,7 @@
 //! entry: that of the pod's interface on the node. The node has a route and a permanent neighbour
 //! entry for each pod address. So neither side sends ARP or neighbour discovery.
 //! [`Network::sync_routes`] writes the routes to other nodes' pods, and [`ensure_overlay`] creates
-//! the tunnel device.
+//! the tunnel device. [`WireGuard`] encrypts its packets.
 //!
 //! [`Network::subscribe`] publishes the pods' interfaces, for the components that serve their host
 //! ports and their DNS queries. [`Uplinks`] publishes the node's external interfaces and their
@@ -43,6 +43,7 @@ mod route_mtu;
 mod service;
 mod sysctl;
 mod uplink;
+mod wireguard;
 
 /// The protocol between plugin and daemon, generated from `proto/`.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
@@ -62,3 +63,6 @@ pub use route::{RouteRefused, RoutesApplied, remove_routes};
 pub use service::CniService;
 pub use sysctl::accept_router_advertisements;
 pub use uplink::{Uplink, Uplinks};
+pub use wireguard::{
+    PeerStatus, WIREGUARD_OVERHEAD_V4, WIREGUARD_OVERHEAD_V6, WireGuard, WireGuardStatus, remove_wireguard,
+};

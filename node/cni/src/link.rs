@@ -18,10 +18,12 @@ use tokio::task::JoinHandle;
 use crate::mac::Mac;
 use crate::netns::Netns;
 
+const GSO_MAX_DEFAULT: u32 = 64 << 10;
+
 /// A netlink socket in one network namespace, and the task that serves it.
 #[derive(Debug)]
 pub(crate) struct Links {
-    handle: Handle,
+    pub(crate) handle: Handle,
     connection: JoinHandle<()>,
 }
 
@@ -48,7 +50,7 @@ impl GsoMax {
     /// The sizes that exceed the default.
     fn attributes(self) -> impl Iterator<Item = LinkAttribute> {
         let both = [(self.v6, LinkAttribute::GsoMaxSize(self.v6)), (self.v4, LinkAttribute::GsoIpv4MaxSize(self.v4))];
-        both.into_iter().filter(|(size, _)| *size > 64 << 10).map(|(_, attribute)| attribute)
+        both.into_iter().filter(|(size, _)| *size > GSO_MAX_DEFAULT).map(|(_, attribute)| attribute)
     }
 }
 
@@ -291,6 +293,14 @@ impl Links {
         self.handle.link().change(message).execute().await.map_err(into_io)
     }
 
+    /// Sets the MTU and the GSO sizes of an end of a pod's pair.
+    pub(crate) async fn resize(&self, index: u32, mtu: u32, gso: GsoMax) -> io::Result<()> {
+        let mut message = LinkUnspec::new_with_index(index).mtu(mtu).build();
+        let [v6, v4] = [gso.v6, gso.v4].map(|size| size.max(GSO_MAX_DEFAULT));
+        message.attributes.extend([LinkAttribute::GsoMaxSize(v6), LinkAttribute::GsoIpv4MaxSize(v4)]);
+        self.handle.link().change(message).execute().await.map_err(into_io)
+    }
+
     /// Adds a permanent neighbour entry.
     pub(crate) async fn add_neighbour(&self, index: u32, address: IpAddr, mac: Mac) -> io::Result<()> {
         let request = self.handle.neighbours().add(index, address);
@@ -387,7 +397,7 @@ fn decode_link(message: &LinkMessage) -> Link {
     link
 }
 
-fn into_io(error: rtnetlink::Error) -> io::Error {
+pub(crate) fn into_io(error: rtnetlink::Error) -> io::Error {
     match error {
         rtnetlink::Error::NetlinkError(message) => message.to_io(),
         other => io::Error::other(other),

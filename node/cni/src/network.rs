@@ -186,8 +186,18 @@ impl Network {
             if !links.iter().any(there) {
                 tracing::info!(container_id = lease.container_id, addresses = ?lease.addresses, "removed the lease of a pod that no longer exists");
                 state.release_lease(&lease)?;
-            } else if let Err(error) = self.endpoints.attached(&lease) {
+                continue;
+            }
+            if let Err(error) = self.endpoints.attached(&lease) {
                 tracing::error!(addresses = ?lease.addresses, error = format!("{error:#}"), "failed to add endpoint to the datapath");
+            }
+            if lease.mtu != self.mtu {
+                match self.resize(&lease).await {
+                    Ok(()) => state.record_lease(&Attachment { mtu: self.mtu, ..lease })?,
+                    Err(error) => {
+                        tracing::warn!(addresses = ?lease.addresses, %error, "failed to change a pod's MTU; recreate the pod");
+                    }
+                }
             }
         }
         for link in links.iter().filter(|link| link.name.starts_with(HOST_PREFIX)) {
@@ -197,6 +207,14 @@ impl Network {
             }
         }
         Ok(())
+    }
+
+    /// Gives a running pod the current MTU, after a change of routing or encryption.
+    async fn resize(&self, lease: &Attachment) -> io::Result<()> {
+        let inside = Links::connect(&Netns::open(&lease.netns)?).await?;
+        let link = inside.get(&lease.ifname).await?.ok_or(io::ErrorKind::NotFound)?;
+        inside.resize(link.index, self.mtu, self.gso).await?;
+        self.links.resize(lease.host_ifindex, self.mtu, self.gso).await
     }
 
     /// Whether a pod could be attached now.

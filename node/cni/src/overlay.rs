@@ -35,7 +35,7 @@ pub async fn ensure_overlay(netns: Option<&Path>, link: &str, port: u16, overhea
     if device.mtu != mtu {
         links.set_mtu(device.index, mtu).await?;
     }
-    node.run(crate::sysctl::prepare_overlay).await?;
+    node.run(|| crate::sysctl::prepare_overlay(OVERLAY)).await?;
     links.set_up(device.index).await
 }
 

@@ -171,7 +171,7 @@ fn may_follow_loss(event: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
     }
 }
 
-fn prefix(route: &RouteMessage) -> Option<IpNet> {
+pub(crate) fn prefix(route: &RouteMessage) -> Option<IpNet> {
     let to = route.attributes.iter().find_map(|one| match one {
         RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
         RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),

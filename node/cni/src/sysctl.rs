@@ -41,10 +41,9 @@ pub(crate) fn prepare_host_link(ifname: &str, v6: bool) -> io::Result<()> {
     set(&format!("ipv6/conf/{ifname}/disable_ipv6"), "0")
 }
 
-/// For the tunnel device. Reverse path filtering is off, because BPF programs send the replies
-/// another way.
-pub(crate) fn prepare_overlay() -> io::Result<()> {
-    let name = crate::overlay::OVERLAY;
+/// For the tunnel and WireGuard devices. Reverse path filtering is off, because replies may
+/// take another way.
+pub(crate) fn prepare_overlay(name: &str) -> io::Result<()> {
     set(&format!("ipv4/conf/{name}/rp_filter"), "0")?;
     set(&format!("ipv4/conf/{name}/forwarding"), "1")?;
     disable_autoconfiguration(name)

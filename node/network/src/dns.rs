@@ -3,7 +3,6 @@
 
 mod zone;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
@@ -13,8 +12,6 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, PodIP, PodSpec, PodStatus};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use skep_cni::{Attachment, Network, add_loopback_address, remove_loopback_address};
 use skep_dns::{Change, PodLink, Process};
 use skep_netstream::Replica;
@@ -122,36 +119,4 @@ pub(crate) async fn remove_addresses(addresses: &[IpAddr]) -> Result<()> {
 
 fn link(attachment: &Attachment) -> PodLink {
     PodLink { name: attachment.host_ifname.clone(), search: attachment.search.clone() }
-}
-
-/// The DNS server as a pod, for network policy. Policies allow DNS by these labels, which
-/// upstream's DNS pods have.
-pub(crate) fn as_pod(addresses: &[IpAddr]) -> Option<Pod> {
-    let first = addresses.first()?;
-    let pod_ips = addresses.iter().map(|address| PodIP { ip: address.to_string() }).collect();
-    Some(Pod {
-        metadata: ObjectMeta {
-            namespace: Some("kube-system".to_owned()),
-            name: Some("kube-dns".to_owned()),
-            labels: Some(BTreeMap::from([("k8s-app".to_owned(), "kube-dns".to_owned())])),
-            ..ObjectMeta::default()
-        },
-        spec: Some(PodSpec {
-            containers: vec![Container {
-                ports: Some(vec![port("dns", "UDP"), port("dns-tcp", "TCP")]),
-                ..Container::default()
-            }],
-            ..PodSpec::default()
-        }),
-        status: Some(PodStatus { pod_ip: Some(first.to_string()), pod_ips: Some(pod_ips), ..PodStatus::default() }),
-    })
-}
-
-fn port(name: &str, protocol: &str) -> ContainerPort {
-    ContainerPort {
-        name: Some(name.to_owned()),
-        protocol: Some(protocol.to_owned()),
-        container_port: 53,
-        ..ContainerPort::default()
-    }
 }

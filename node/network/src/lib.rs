@@ -32,6 +32,7 @@ mod directory;
 mod dns;
 mod egress;
 mod election;
+mod encryption;
 mod endpoints;
 mod host_ports;
 mod inputs;

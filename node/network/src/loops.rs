@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use crate::announce::Announcer;
 use crate::directory::PodDirectory;
+use crate::encryption::Encryptor;
 use crate::load_balancers::Addresses;
 use crate::node::NodeNetwork;
 use crate::quarantine::Quarantine;
@@ -53,6 +54,10 @@ impl NodeNetwork {
         loops.start_announcements(&datapath, &network, balancers.subscribe());
         loops.start_services(&network, &reporter, balancers)?;
         loops.start_policy(&reporter)?;
+        if let Some(inspect) = self.inspect.clone().filter(|_| self.options.flow_export.is_on()) {
+            let export = self.options.flow_export.clone();
+            loops.tasks.spawn("flow-export", move |stop| export.clone().run(inspect.clone(), stop));
+        }
         if self.options.dns_addresses.is_empty() {
             return Ok(());
         }
@@ -77,8 +82,10 @@ impl Loops<'_> {
     ) {
         let (options, kernel, network) = (self.options.clone(), Arc::clone(datapath), Arc::clone(network));
         let (nodes, replica) = (self.watches.replica.reader(&[Kind::Node]), self.watches.replica.clone());
+        let (client, wireguard) = (self.client.clone(), self.node.wireguard.clone());
         self.tasks.spawn("routing", move |stop| {
-            Routing::new(options.clone(), Arc::clone(&kernel), Arc::clone(&network)).run(nodes.items(), stop)
+            let encryptor = Encryptor::new(client.clone(), wireguard.clone());
+            Routing::new(options.clone(), Arc::clone(&kernel), Arc::clone(&network), encryptor).run(nodes.items(), stop)
         });
         let (routed, announced) = watch::channel(None);
         let (options, client, kernel) = (self.options.clone(), self.client.clone(), Arc::clone(datapath));

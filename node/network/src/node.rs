@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use skep_bpf::Datapath;
-use skep_cni::Network;
+use skep_cni::{Network, OVERLAY, WireGuard};
+use skep_netmodel::{Encryption, dns_server_pod};
 use skep_observe::{InspectService, Timing};
 
 use crate::bgp::Peers;
@@ -32,6 +33,8 @@ pub struct NodeNetwork {
     pub(crate) tables: Option<Arc<ServiceTables>>,
     pub(crate) policy_tables: Option<Arc<PolicyTables>>,
     pub(crate) network: Option<Arc<Network>>,
+    pub(crate) wireguard: Option<Arc<WireGuard>>,
+    pub(crate) inspect: Option<InspectService>,
     socket: Option<Socket>,
     /// Keeps queries from being refused while their interface has no DNS server.
     dns_fallback: Option<OwnedFd>,
@@ -51,6 +54,8 @@ impl NodeNetwork {
             tables: None,
             policy_tables: None,
             network: None,
+            wireguard: None,
+            inspect: None,
             socket: None,
             dns_fallback: None,
         }
@@ -62,7 +67,7 @@ impl NodeNetwork {
     /// # Errors
     /// A part does not start. [`NodeNetwork::tear_down`] then removes those that did.
     pub async fn open(&mut self, cgroup: &Path) -> Result<InspectService> {
-        let overhead = routing::ensure_tunnel_device(&self.options).await?;
+        self.wireguard = routing::ensure_tunnel_devices(&self.options).await?.map(Arc::new);
         let datapath = Arc::new(self.open_datapath(cgroup)?);
         self.datapath = Some(Arc::clone(&datapath));
         let forwards_v6 = self.options.pod_cidrs.iter().any(|range| range.addr().is_ipv6());
@@ -72,8 +77,8 @@ impl NodeNetwork {
         let tables = Arc::new(ServiceTables::new(Arc::clone(&datapath)));
         metrics::register(self.options.pin_dir(), Arc::downgrade(&tables));
         self.tables = Some(Arc::clone(&tables));
-        let policy_tables =
-            Arc::new(PolicyTables::open(Arc::clone(&datapath), dns::as_pod(&self.options.dns_addresses))?);
+        let (server, failsafe) = (dns_server_pod(&self.options.dns_addresses), self.options.failsafe_ports.clone());
+        let policy_tables = Arc::new(PolicyTables::open(Arc::clone(&datapath), server, failsafe)?);
         self.policy_tables = Some(Arc::clone(&policy_tables));
         let translation = self.options.service_translation;
         let links = Arc::new(PodEndpoints::new(Arc::clone(&datapath), Arc::clone(&policy_tables), translation));
@@ -83,7 +88,7 @@ impl NodeNetwork {
             link: self.options.links.first().cloned(),
             lease_file: self.options.state_dir.join("cni/leases.json"),
             mtu: None,
-            mtu_overhead: overhead,
+            mtu_overhead: self.options.overhead(),
             netkit: self.options.netkit,
             netns: None,
         };
@@ -98,14 +103,18 @@ impl NodeNetwork {
             [Arc::clone(&self.programming), Arc::clone(&self.policy_timing)],
             &[tables, links, policy_tables, uplinks],
         )
-        .with_bgp(Arc::clone(&self.peers) as _);
+        .with_bgp(Arc::clone(&self.peers) as _)
+        .with_wireguard(self.wireguard.clone());
+        self.inspect = Some(inspect.clone());
         self.socket = Some(Socket::serve(&socket_path(&self.options.state_dir), Some(network), inspect.clone())?);
         Ok(inspect)
     }
 
     fn open_datapath(&self, cgroup: &Path) -> Result<Datapath> {
         let mut options = skep_bpf::Options::new(self.options.pin_dir(), cgroup);
-        options.overlay = routing::overlay(&self.options);
+        options.overlay = self.options.has_tunnel().then(|| OVERLAY.to_owned());
+        options.has_mixed_routing = self.options.has_tunnel() && !self.options.routes_all_through_tunnel();
+        options.requires_encryption = self.options.encryption == Encryption::Required;
         options.masquerade = self.options.masquerade;
         options.xdp = self.options.xdp;
         options.addresses.clone_from(&self.options.node_ips);

@@ -5,11 +5,13 @@ use std::net::{AddrParseError, IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use ipnet::IpNet;
 use skep_bpf::Xdp;
+use skep_cni::{OVERHEAD_V4, OVERHEAD_V6, WIREGUARD_OVERHEAD_V4, WIREGUARD_OVERHEAD_V6};
 use skep_dns::{Name, Stub};
-use skep_netmodel::{RoutingMode, ServiceTranslation};
+use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation};
+use skep_observe::FlowExport;
 
 use crate::links;
 
@@ -40,6 +42,12 @@ pub struct Options {
     pub stub_domains: Vec<StubDomain>,
     /// How packets reach the pods of other nodes.
     pub routing: RoutingMode,
+    /// How they are encrypted.
+    pub encryption: Encryption,
+    /// TCP ports that no NodeNetworkPolicy closes, besides the defaults.
+    pub failsafe_ports: Vec<u16>,
+    /// Where flows are exported.
+    pub flow_export: FlowExport,
     /// How packets from outside reach backends on other hosts.
     pub xdp: Xdp,
     /// Where connections to Services are translated, for pods that do not choose.
@@ -61,7 +69,43 @@ impl Options {
     /// The first invalid option, by name.
     pub fn validate(&self) -> Result<()> {
         links::validate(&self.links)?;
+        ensure!(!self.has_tunnel() || !self.links.is_empty(), "links: a tunnel requires an egress interface");
+        ensure!(
+            self.encryption == Encryption::None || self.xdp != Xdp::Native,
+            "xdp: native would forward packets without encryption: use auto or off"
+        );
         parse_domain(&self.cluster_domain).map(drop).map_err(|error| anyhow!("cluster_domain: {error}"))
+    }
+
+    /// Whether the node has a tunnel device. WireGuard carries the tunnel's packets.
+    #[must_use]
+    pub fn has_tunnel(&self) -> bool {
+        self.routing == RoutingMode::Vxlan || self.encryption != Encryption::None
+    }
+
+    /// The bytes that the tunnel and encryption add to a pod's packet.
+    #[must_use]
+    pub fn overhead(&self) -> u32 {
+        let tunnel = if self.is_over_ipv6() { OVERHEAD_V6 } else { OVERHEAD_V4 };
+        if self.has_tunnel() { tunnel.saturating_add(self.wireguard_overhead()) } else { 0 }
+    }
+
+    pub(crate) fn wireguard_overhead(&self) -> u32 {
+        match self.encryption {
+            Encryption::None => 0,
+            _ if self.is_over_ipv6() => WIREGUARD_OVERHEAD_V6,
+            _ => WIREGUARD_OVERHEAD_V4,
+        }
+    }
+
+    /// Otherwise only nodes with which WireGuard works are reached through the tunnel.
+    pub(crate) fn routes_all_through_tunnel(&self) -> bool {
+        self.routing == RoutingMode::Vxlan || self.encryption == Encryption::Required
+    }
+
+    /// Outer headers have the family of the node's first address.
+    fn is_over_ipv6(&self) -> bool {
+        self.node_ips.first().is_some_and(IpAddr::is_ipv6)
     }
 
     /// The node's directory in bpffs.

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{Namespace, Node, ObjectReference, Pod, Service}
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt as _;
-use kube::api::{Api, ApiResource, DynamicObject, ListParams};
+use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::runtime::watcher::Event;
 use skep_informer::{EventType, Events, Recorder};
 use skep_netmodel::{Cause, ClusterNetworkPolicy, ObjectName, Problem};
@@ -149,6 +149,10 @@ async fn reference(client: &kube::Client, notice: &Notice) -> Option<ObjectRefer
         ApiResource::erase::<EndpointSlice>(&()),
         ApiResource::erase::<NetworkPolicy>(&()),
         ApiResource::erase::<ClusterNetworkPolicy>(&()),
+        ApiResource::from_gvk_with_plural(
+            &GroupVersionKind::gvk("skep.io", "v1alpha1", "NodeNetworkPolicy"),
+            "nodenetworkpolicies",
+        ),
         ApiResource::erase::<Pod>(&()),
         ApiResource::erase::<Namespace>(&()),
     ];

@@ -1,6 +1,8 @@
-//! Writes the node's routes and the prefixes of the BPF programs, from the Nodes.
+//! Writes the node's routes, its WireGuard peers and the programs' prefixes, from the Nodes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures::StreamExt as _;
@@ -9,45 +11,57 @@ use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
 use skep_bpf::Datapath;
-use skep_cni::{Network, OVERHEAD_V4, OVERLAY, ensure_overlay, remove_overlay};
-use skep_netmodel::{Nodes, RoutingMode, RoutingSpec, plan_routing};
+use skep_cni::{Network, WireGuard, ensure_overlay, remove_overlay, remove_wireguard};
+use skep_netmodel::{Encryption, Hop, Nodes, RouteSpec, plan_mixed_routing};
 use skep_netstream::{Item, Mark};
 use tokio_util::sync::CancellationToken;
 
 use crate::Options;
+use crate::encryption::Encryptor;
 use crate::inputs::{Inputs, Listing, Update};
 
-/// Creates or removes the tunnel device. Returns the number of bytes that the tunnel adds to a
-/// packet.
+/// The interval of checks while WireGuard awaits a handshake, and their number after a change.
+/// Later it is checked once in that many intervals, so a dead node causes little work.
+const TICK: Duration = Duration::from_secs(2);
+const IDLE_TICKS: u32 = 30;
+
+/// Creates or removes the tunnel device and the WireGuard devices.
 ///
 /// # Errors
-/// The device cannot be created.
-pub(crate) async fn ensure_tunnel_device(options: &Options) -> Result<u32> {
-    match (options.routing, options.links.first()) {
-        (RoutingMode::Vxlan, Some(link)) => {
-            // The outer header has the family of the node's first address.
-            ensure_overlay(None, link, skep_bpf::TUNNEL_PORT, OVERHEAD_V4).await.context("create the tunnel device")?;
-            Ok(OVERHEAD_V4)
+/// A device cannot be created.
+pub(crate) async fn ensure_tunnel_devices(options: &Options) -> Result<Option<WireGuard>> {
+    let link = options.links.first().filter(|_| options.has_tunnel());
+    let wireguard = match link.filter(|_| options.encryption != Encryption::None) {
+        Some(link) => {
+            Some(WireGuard::open(None, link, options.wireguard_overhead()).await.context("set up encryption")?)
         }
-        _ => {
-            remove_overlay(None).await.context("remove the tunnel device")?;
-            Ok(0)
+        None => remove_wireguard().await.map(|()| None).context("remove the WireGuard devices")?,
+    };
+    match link {
+        Some(link) => {
+            let ensured = ensure_overlay(None, link, skep_bpf::TUNNEL_PORT, options.overhead()).await;
+            ensured.context("create the tunnel device")?;
         }
+        None => remove_overlay(None).await.context("remove the tunnel device")?,
     }
+    Ok(wireguard)
 }
 
-/// Removes the routes and the tunnel device.
+/// Removes the routes, the tunnel device and the WireGuard devices.
 ///
 /// # Errors
 /// The first thing that cannot be removed.
 pub(crate) async fn remove_routes(network: &Network) -> Result<()> {
     network.sync_routes(&[], skep_bpf::OVERLAY_VNI).await.context("remove routes")?;
-    remove_overlay(None).await.context("remove the tunnel device")
+    remove_overlay(None).await.context("remove the tunnel device")?;
+    remove_wireguard().await.context("remove the WireGuard devices")
 }
 
-/// The tunnel device, if routing uses one.
-pub(crate) fn overlay(options: &Options) -> Option<String> {
-    (options.routing == RoutingMode::Vxlan).then(|| OVERLAY.to_owned())
+enum Input {
+    Item(Item),
+    /// Routes may be missing in the kernel.
+    Loss,
+    Tick,
 }
 
 /// The routing loop and its outputs.
@@ -55,30 +69,53 @@ pub(crate) struct Routing {
     options: Options,
     datapath: Arc<Datapath>,
     network: Arc<Network>,
+    encryptor: Encryptor,
     nodes: Nodes,
+    /// The problems of the last plan, which are not logged again.
+    problems: Vec<String>,
     /// Until the first list of Nodes is complete, the routes of an earlier daemon stay unchanged.
     listing: Listing<Arc<Node>>,
 }
 
 impl Routing {
-    pub(crate) fn new(options: Options, datapath: Arc<Datapath>, network: Arc<Network>) -> Self {
-        Routing { options, datapath, network, nodes: Nodes::new(), listing: Listing::new() }
+    pub(crate) fn new(options: Options, datapath: Arc<Datapath>, network: Arc<Network>, encryptor: Encryptor) -> Self {
+        Routing {
+            options,
+            datapath,
+            network,
+            encryptor,
+            problems: Vec::new(),
+            nodes: Nodes::new(),
+            listing: Listing::new(),
+        }
     }
 
     /// Follows the Nodes and the kernel's routes, and writes until `stop`.
     pub(crate) async fn run(mut self, nodes: BoxStream<'static, Item>, stop: CancellationToken) {
         let losses = match self.network.route_losses().await {
-            Ok(losses) => losses.map(|()| None).boxed(),
+            Ok(losses) => losses.map(|()| Input::Loss).boxed(),
             Err(error) => return tracing::error!(%error, "failed to watch routes; restarting the routing loop"),
         };
-        let (mut inputs, mut unwritten, mut changed) = (Inputs::new([nodes.map(Some).boxed(), losses]), None, false);
+        let tick = || futures::stream::repeat(TICK).then(tokio::time::sleep).map(|()| Input::Tick).boxed();
+        let ticks = (self.options.encryption != Encryption::None).then(tick);
+        let mut inputs = Inputs::new([nodes.map(Input::Item).boxed(), losses].into_iter().chain(ticks));
+        let (mut unwritten, mut changed, mut quiet_ticks) = (None, false, 0_u32);
         while let Some(batch) = inputs.next(&stop).await {
             // An empty batch means that it is time to retry.
             changed |= batch.is_empty();
             for item in batch {
                 match item {
-                    Some(Item::Node(event)) => changed |= self.handle(event),
-                    Some(Item::End(mark)) => unwritten = Some(mark),
+                    Input::Item(Item::Node(event)) => {
+                        if self.handle(event) {
+                            (changed, quiet_ticks) = (true, 0);
+                        }
+                    }
+                    Input::Item(Item::End(mark)) => unwritten = Some(mark),
+                    Input::Tick => {
+                        quiet_ticks = quiet_ticks.wrapping_add(1);
+                        changed |= quiet_ticks.is_multiple_of(IDLE_TICKS)
+                            || quiet_ticks < IDLE_TICKS && self.encryptor.is_pending();
+                    }
                     _ => changed = true,
                 }
             }
@@ -114,14 +151,22 @@ impl Routing {
         changed
     }
 
-    /// `false` if the kernel refused a route.
-    async fn write(&self) -> Result<bool> {
-        let options = &self.options;
-        let spec: RoutingSpec =
-            plan_routing(self.nodes.specs(), &options.name, options.routing, &options.masquerade_except);
-        for problem in &spec.problems {
+    /// `false` if the kernel refused a route, or the API server the node's keys.
+    async fn write(&mut self) -> Result<bool> {
+        let (options, own) = (&self.options, self.nodes.get(&self.options.name));
+        let encrypted = self.encryptor.write(options, &self.nodes).await?;
+        let is_tunneled = |end| options.routes_all_through_tunnel() || encrypted.contains(&end);
+        let mut spec = plan_mixed_routing(self.nodes.specs(), &options.name, is_tunneled, &options.masquerade_except);
+        if options.encryption == Encryption::Required {
+            // Packets for the pods of an unknown or deleted node must not take the default route.
+            let ranges: BTreeSet<_> = self.nodes.specs().flat_map(|node| &node.pod_ranges).collect();
+            let ranges = ranges.into_iter().filter(|range| spec.routes.iter().all(|route| route.prefix != **range));
+            spec.routes.extend(ranges.map(|&prefix| RouteSpec { prefix, hop: Hop::Unreachable }).collect::<Vec<_>>());
+        }
+        for problem in spec.problems.iter().filter(|problem| !self.problems.contains(problem)) {
             tracing::warn!(problem, "no route to a node");
         }
+        self.problems = spec.problems;
         // The programs come first. From then on they keep packets to a node's pods inside the
         // cluster.
         let (datapath, remotes) = (Arc::clone(&self.datapath), spec.remotes);
@@ -136,6 +181,10 @@ impl Routing {
         if prefixes + applied.written + applied.removed > 0 {
             tracing::info!(prefixes, routes = applied.written, removed = applied.removed, "routing written");
         }
-        Ok(applied.refused.is_empty())
+        let published = self.encryptor.publish(own).await;
+        if let Err(error) = &published {
+            tracing::warn!(error = format!("{error:#}"), "failed to publish the node's WireGuard keys; retrying");
+        }
+        Ok(applied.refused.is_empty() && published.is_ok())
     }
 }

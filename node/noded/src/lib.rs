@@ -50,7 +50,7 @@ pub use skep_kubelet::{
     CredentialProviders, EvictionOptions, ExternalCloud, Reserved, ResourceOptions, SecurityOptions, Signal, Threshold,
     ThresholdError,
 };
-pub use skep_netmodel::{RoutingMode, ServiceTranslation};
+pub use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation, wireguard_ports};
 pub use skep_network::{ProxyOptions, StubDomain, dns_server_main, is_dns_server, stop_dns_server};
 
 /// Checks whether this host can run a node. Changes nothing.

@@ -11,8 +11,9 @@ use k8s_openapi::api::core::v1::Taint;
 use skep_bpf::Xdp;
 use skep_cri::CgroupDriver;
 use skep_kubelet::{CredentialProviders, EvictionOptions, ResourceOptions, SecurityOptions};
-use skep_netmodel::{RoutingMode, ServiceTranslation};
+use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation};
 use skep_network::StubDomain;
+use skep_observe::FlowExport;
 
 /// The maximum length of a node name. It is the Node object's name, and part of the names of a
 /// cgroup and a directory.
@@ -78,6 +79,12 @@ pub struct Options {
     pub stub_domains: Vec<StubDomain>,
     /// How packets reach the pods of other nodes.
     pub routing: RoutingMode,
+    /// How they are encrypted.
+    pub encryption: Encryption,
+    /// TCP ports that no NodeNetworkPolicy closes, besides the defaults.
+    pub failsafe_ports: Vec<u16>,
+    /// Where flows are exported.
+    pub flow_export: FlowExport,
     /// How packets from outside reach backends on other hosts.
     pub xdp: Xdp,
     /// Where connections to Services are translated, for pods that do not choose.
@@ -145,6 +152,9 @@ impl Default for Options {
             serve_host: false,
             host_paths: false,
             routing: RoutingMode::Native,
+            encryption: Encryption::None,
+            failsafe_ports: Vec::new(),
+            flow_export: FlowExport::default(),
             xdp: Xdp::default(),
             service_translation: ServiceTranslation::default(),
             netkit: false,
@@ -203,10 +213,6 @@ impl Options {
         );
         self.network().validate()?;
         ensure!(!self.serve_dns || !self.cluster_dns.is_empty(), "cluster_dns: DNS needs an address");
-        ensure!(
-            self.routing == RoutingMode::Native || !self.links.is_empty(),
-            "links: a tunnel requires an egress interface"
-        );
         ensure!(!self.sandbox_image.is_empty(), "sandbox_image: must not be empty");
         for image in &self.images {
             ensure!(image.is_file(), "images: {} is not a file", image.display());
@@ -233,7 +239,8 @@ impl Options {
     }
 
     /// The network options.
-    pub(crate) fn network(&self) -> skep_network::Options {
+    #[must_use]
+    pub fn network(&self) -> skep_network::Options {
         skep_network::Options {
             name: self.name.clone(),
             state_dir: self.state_dir.clone(),
@@ -247,6 +254,9 @@ impl Options {
             resolv_conf: self.resolv_conf.clone(),
             stub_domains: self.stub_domains.clone(),
             routing: self.routing,
+            encryption: self.encryption,
+            failsafe_ports: self.failsafe_ports.iter().copied().chain([self.kubelet_port]).collect(),
+            flow_export: self.flow_export.clone(),
             xdp: self.xdp,
             service_translation: self.service_translation,
             netkit: self.netkit,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use skep_bpf::{
     Datapath, FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowEvents, FlowWatch,
-    Inspector, WATCHED_SERVICES_MAX, WATCHES_MAX, event_time, reason_name,
+    Inspector, Metric, WATCHED_SERVICES_MAX, WATCHES_MAX, event_time, reason_name,
 };
 use skep_cni::Network;
 use tokio::runtime::Handle;
@@ -78,8 +78,8 @@ impl Watcher {
 }
 
 impl FlowWatchers {
-    /// Adds a watcher, which is removed when the receiver is dropped. Blocks for a few system
-    /// calls, within a Tokio runtime.
+    /// Adds a watcher, which is removed when the receiver is dropped, or sends it the history.
+    /// Blocks, within a Tokio runtime.
     pub(crate) fn add(
         &self,
         sources: Sources,
@@ -92,11 +92,15 @@ impl FlowWatchers {
             watch.netns = netns_of(&watch, &kernel, &find_namespaces(&sources, &Handle::current()));
         }
         let (sender, receiver) = mpsc::channel(BATCHES_QUEUED_MAX);
+        let watcher = Watcher { wanted, watch, sender, lost: 0, backends: None };
+        if watcher.wanted.since_s != 0 {
+            return send_history(watcher, &kernel, sources).map(|()| receiver);
+        }
         let mut slots = self.slots();
         let is_free = |slot: &&mut Option<Watcher>| slot.as_ref().is_none_or(|one| one.sender.is_closed());
         let slot = slots.watchers.iter_mut().find(is_free);
         let full = || Status::resource_exhausted(format!("too many flow watchers: the limit is {WATCHES_MAX}"));
-        *slot.ok_or_else(full)? = Some(Watcher { wanted, watch, sender, lost: 0, backends: None });
+        *slot.ok_or_else(full)? = Some(watcher);
         if !slots.is_read {
             let events = datapath.flow_events().map_err(|error| Status::internal(error.to_string()))?;
             let reader = Reader::new(self.clone(), sources, events);
@@ -124,6 +128,18 @@ impl Sources {
     fn known(&self) -> impl Iterator<Item = Arc<dyn Verify>> {
         self.known.iter().filter_map(Weak::upgrade)
     }
+}
+
+/// Sends the flow history as one batch. Its pods are those that have the addresses now.
+fn send_history(mut watcher: Watcher, kernel: &Inspector, sources: Sources) -> Result<(), Status> {
+    let kept = kernel.recent_flows(Duration::from_secs(watcher.wanted.since_s.into()), &watcher.watch);
+    let mut decoder = Decoder { sources, runtime: Handle::current(), names: Names::default() };
+    let message =
+        |(event, count)| v1::FlowEvent { count: (count != 0).then_some(count), ..decoder.message(kernel, &event) };
+    let mut batch: Vec<_> =
+        kept.map_err(|error| Status::internal(error.to_string()))?.into_iter().map(message).collect();
+    batch.retain(|event| watcher.wants(kernel, event));
+    watcher.sender.try_send(batch).map_err(|error| Status::internal(error.to_string()))
 }
 
 /// The kernel-side filter.
@@ -167,7 +183,7 @@ fn filter(wanted: &v1::WatchFlowsRequest, kernel: &Inspector, sources: &Sources)
     Ok(watch)
 }
 
-fn verdicts(list: &str) -> Result<u32, Status> {
+pub(crate) fn verdicts(list: &str) -> Result<u32, Status> {
     let mut bits = 0;
     for name in list.split(',').filter(|name| !name.is_empty()) {
         let known = VERDICTS.iter().find(|(_, known)| *known == name);
@@ -205,13 +221,18 @@ fn netns_of(watch: &FlowWatch, kernel: &Inspector, namespaces: &Namespaces) -> u
 /// Reads the events while there are watchers.
 struct Reader {
     watchers: FlowWatchers,
-    sources: Sources,
+    decoder: Decoder,
     events: FlowEvents,
-    runtime: Handle,
     refreshed: Instant,
-    names: Names,
     /// Counter of events that did not fit into the kernel's buffer.
     lost: u64,
+}
+
+/// Turns events into messages with names.
+struct Decoder {
+    sources: Sources,
+    runtime: Handle,
+    names: Names,
 }
 
 /// Cache of recently resolved names.
@@ -227,14 +248,14 @@ struct Names {
 impl Reader {
     fn new(watchers: FlowWatchers, sources: Sources, events: FlowEvents) -> Self {
         let lost = sources.datapath.upgrade().map_or(0, |datapath| lost_events(&datapath.inspect()));
-        let (runtime, refreshed) = (Handle::current(), Instant::now());
-        Self { watchers, sources, events, runtime, refreshed, names: Names::default(), lost }
+        let decoder = Decoder { sources, runtime: Handle::current(), names: Names::default() };
+        Self { watchers, decoder, events, refreshed: Instant::now(), lost }
     }
 
     fn run(mut self) {
-        self.names.netns = find_namespaces(&self.sources, &self.runtime);
+        self.decoder.names.netns = find_namespaces(&self.decoder.sources, &self.decoder.runtime);
         let mut is_fresh = false;
-        while let Some(datapath) = self.sources.datapath.upgrade() {
+        while let Some(datapath) = self.decoder.sources.datapath.upgrade() {
             let kernel = datapath.inspect();
             if !is_fresh || self.refreshed.elapsed() > REFRESH {
                 self.refresh(&datapath, &kernel);
@@ -264,19 +285,19 @@ impl Reader {
 
     /// Resolves everything again, because pods and services may have changed.
     fn refresh(&mut self, datapath: &Datapath, kernel: &Inspector) {
-        (self.names.services, self.names.cluster_ips, self.names.pods) = Default::default();
+        (self.decoder.names.services, self.decoder.names.cluster_ips, self.decoder.names.pods) = Default::default();
         self.refreshed = Instant::now();
         let by_pod = self.watchers.slots().watchers.iter().flatten().any(|one| !one.wanted.pod.is_empty());
         if by_pod {
-            self.names.netns = find_namespaces(&self.sources, &self.runtime);
+            self.decoder.names.netns = find_namespaces(&self.decoder.sources, &self.decoder.runtime);
         }
         let mut slots = self.watchers.slots();
         let mut changed = false;
         for watcher in slots.watchers.iter_mut().flatten() {
             watcher.backends = None;
             // If the pod or Service is gone, the filter stays until there is a new one.
-            let Ok(mut watch) = filter(&watcher.wanted, kernel, &self.sources) else { continue };
-            watch.netns = netns_of(&watch, kernel, &self.names.netns);
+            let Ok(mut watch) = filter(&watcher.wanted, kernel, &self.decoder.sources) else { continue };
+            watch.netns = netns_of(&watch, kernel, &self.decoder.names.netns);
             changed |= watch != watcher.watch;
             watcher.watch = watch;
         }
@@ -289,7 +310,7 @@ impl Reader {
     fn forward(&mut self, kernel: &Inspector) {
         let mut batches: [Vec<v1::FlowEvent>; WATCHES_MAX] = Default::default();
         while let Some(event) = self.events.next_event() {
-            let message = self.message(kernel, &event);
+            let message = self.decoder.message(kernel, &event);
             for (row, batch) in batches.iter_mut().enumerate() {
                 if event.watches & (1 << row) != 0 {
                     batch.push(message.clone());
@@ -305,7 +326,7 @@ impl Reader {
             batch.retain(|event| watcher.wants(kernel, event));
             let count = batch.len() as u64;
             if watcher.lost > 0 {
-                let node = Some(self.sources.node.clone());
+                let node = Some(self.decoder.sources.node.clone());
                 batch.push(v1::FlowEvent { node, lost: Some(watcher.lost), ..v1::FlowEvent::default() });
             }
             if batch.is_empty() {
@@ -317,23 +338,27 @@ impl Reader {
             }
         }
     }
+}
 
+impl Decoder {
     fn message(&mut self, kernel: &Inspector, event: &FlowEvent) -> v1::FlowEvent {
         let (mut source, destination) =
             ((!event.src.is_none()).then(|| IpAddr::from(event.src)), IpAddr::from(event.dst));
         if event.netns != 0 {
             source = self.address_in(kernel, event.netns, destination.is_ipv4());
         }
-        let ingress = reason_name(event.reason) == "ingress_policy";
-        let enforced = if ingress { Some(destination) } else { source };
-        let policy = enforced.filter(|_| ingress || reason_name(event.reason) == "egress_policy").and_then(|address| {
-            let to = (destination, event.dst_port.get()).into();
-            if let Ok(Some(rule)) =
-                kernel.denying_rule((source?, to, event.proto), ingress, event.verdict == FLOW_AUDITED)
-            {
+        let reason = Metric::ALL.into_iter().find(|metric| *metric as u32 == event.reason);
+        let policy = reason.zip(source).and_then(|(reason, source)| {
+            let connection = (source, (destination, event.dst_port.get()).into(), event.proto);
+            if let Ok(Some(rule)) = kernel.denying_rule(connection, reason, event.verdict == FLOW_AUDITED) {
                 return Some(rule);
             }
-            let policies = self.sources.known().find_map(|one| one.policies_of(address, ingress))?;
+            let (pod, ingress) = match reason {
+                Metric::DropIngressPolicy => (destination, true),
+                Metric::DropEgressPolicy => (source, false),
+                _ => return None,
+            };
+            let policies = self.sources.known().find_map(|one| one.policies_of(pod, ingress))?;
             (!policies.is_empty()).then(|| policies.join(","))
         });
         let end = |names: &mut Names, address: Option<IpAddr>, port: u16| v1::FlowEnd {
@@ -360,6 +385,7 @@ impl Reader {
             policy,
             latency_us: (event.latency_us != 0).then_some(event.latency_us),
             lost: None,
+            count: None,
         }
     }
 

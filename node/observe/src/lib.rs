@@ -13,7 +13,9 @@
 #![forbid(unsafe_code)]
 
 mod client;
+mod encryption;
 mod explain;
+mod export;
 mod flows;
 mod nouns;
 pub mod read;
@@ -31,6 +33,7 @@ pub mod v1 {
 
 pub use client::{ClientError, connect};
 pub use explain::{ExplainError, FindPod, explain, full_name, port_name};
+pub use export::FlowExport;
 pub use nouns::{Query, get};
 pub use service::{Bgp, InspectService};
 pub use skep_bpf::{CapturedPacket, Inspector, SNAP_LEN_MAX, Surroundings, pin_dir};

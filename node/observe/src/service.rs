@@ -3,13 +3,14 @@
 use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use skep_bpf::{Datapath, DebugLines, Error, Inspector, OpenConnections, Surroundings};
-use skep_cni::Network;
-use tokio::sync::mpsc;
+use skep_cni::{Network, WireGuard};
+use skep_netmodel::Observed;
+use tokio::sync::{Mutex, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
@@ -19,7 +20,7 @@ use crate::nouns::{self, Query, json};
 use crate::timing::Timing;
 use crate::v1::inspect_server::Inspect;
 use crate::verify::Verify;
-use crate::{read, v1};
+use crate::{encryption, read, v1};
 
 /// Debug lines that wait for a slow client. When this is full, the programs' buffer drops the
 /// oldest lines.
@@ -44,6 +45,9 @@ pub struct InspectService {
     started: Instant,
     watchers: FlowWatchers,
     bgp: Option<Arc<dyn Bgp>>,
+    wireguard: Option<Arc<WireGuard>>,
+    /// One search for connections at a time, because tenants can cause them.
+    observing: Arc<Mutex<()>>,
 }
 
 impl std::fmt::Debug for InspectService {
@@ -68,13 +72,35 @@ impl InspectService {
         let (datapath, network) = (Arc::downgrade(datapath), network.map(Arc::downgrade));
         let (node, started) = (node.to_owned(), Instant::now());
         let watchers = FlowWatchers::default();
-        Self { node, datapath, network, programming, policy, verifiers, started, watchers, bgp: None }
+        Self {
+            node,
+            datapath,
+            network,
+            programming,
+            policy,
+            verifiers,
+            started,
+            watchers,
+            bgp: None,
+            wireguard: None,
+            observing: Arc::default(),
+        }
     }
 
     /// Also shows the sessions of a speaker.
     #[must_use]
     pub fn with_bgp(self, bgp: Arc<dyn Bgp>) -> Self {
         Self { bgp: Some(bgp), ..self }
+    }
+
+    /// Also shows the peers of WireGuard, if the node uses it.
+    #[must_use]
+    pub fn with_wireguard(self, wireguard: Option<Arc<WireGuard>>) -> Self {
+        Self { wireguard, ..self }
+    }
+
+    pub(crate) fn node(&self) -> &str {
+        &self.node
     }
 
     fn datapath(&self) -> Result<Arc<Datapath>, Status> {
@@ -123,6 +149,40 @@ impl InspectService {
         let network = network.upgrade().ok_or_else(|| Status::unavailable("the node is stopping"))?;
         let held = network.routes().await.map_err(|error| Status::internal(format!("list routes: {error}")))?;
         self.read(|kernel| read::routes(kernel, held)).await
+    }
+
+    async fn encryption(&self) -> Result<Vec<v1::EncryptionPeer>, Status> {
+        let off = || Status::unimplemented("encryption is off: start the node with --encryption wireguard");
+        let status = self.wireguard.as_ref().ok_or_else(off)?.status().await;
+        let (status, own) =
+            (status.map_err(|error| Status::internal(format!("read WireGuard: {error}")))?, self.node.clone());
+        self.read(move |kernel| {
+            Ok(encryption::peers(
+                &own,
+                &status,
+                &kernel.remotes()?,
+                kernel.config()?.flags & skep_abi::CONFIG_ENCRYPTED != 0,
+            ))
+        })
+        .await
+    }
+
+    /// The connections of the last `since` seconds. With `namespaces`, separated by commas, open
+    /// ones are only those of their pods.
+    async fn connections(&self, query: &Query) -> Result<Observed, Status> {
+        let since = query.get("since").and_then(|text| text.parse().ok()).map(Duration::from_secs);
+        let since = since.ok_or_else(|| Status::invalid_argument("since: expected a number of seconds"))?;
+        let namespaces: Option<HashSet<&str>> = query.get("namespaces").map(|text| text.split(',').collect());
+        let (network, has_node) = (self.network.as_ref().and_then(Weak::upgrade), namespaces.is_none());
+        let pods = network
+            .ok_or_else(|| Status::unimplemented("this daemon does not manage the pod network"))?
+            .attachments()
+            .await;
+        let pods =
+            pods.into_iter().filter(|pod| namespaces.as_ref().is_none_or(|all| all.contains(&*pod.pod_namespace)));
+        let (pods, turn): (Vec<_>, _) =
+            (pods.map(|pod| pod.netns).collect(), Arc::clone(&self.observing).lock_owned().await);
+        self.read(move |kernel| (kernel.observed(since, &pods, has_node), turn).0).await
     }
 
     /// Connections, refusals and drops as they happen, until the receiver is dropped.
@@ -193,6 +253,8 @@ impl InspectService {
                     json(&self.bgp.iter().flat_map(|bgp| bgp.sessions()).collect::<Vec<_>>()).unwrap_or_default()
                 );
             }
+            "encryption" => return Ok(json(&self.encryption().await?).unwrap_or_default()),
+            "connections" => return Ok(json(&self.connections(&query).await?).unwrap_or_default()),
             "verify" => return Ok(json(&self.differences().await?).unwrap_or_default()),
             _ => {}
         }

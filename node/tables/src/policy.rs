@@ -30,6 +30,8 @@ pub struct PolicyDump {
     pub domains: BTreeMap<String, u32>,
     /// `EP_*` flags of `ENDPOINTS`.
     pub endpoints: BTreeMap<IpAddr, u32>,
+    /// The node's own `EP_*` flags, in `CONFIG`.
+    pub node: u32,
 }
 
 /// Changes of the policy tables, which are applied as one transaction (ADR 320).
@@ -51,6 +53,8 @@ pub struct PolicyPlan {
     pub removed_peers: Vec<Ip>,
     /// `EP_*` flags of this node's pods.
     pub endpoints: Vec<(IpAddr, u32)>,
+    /// The node's own `EP_*` flags, if they change.
+    pub node: Option<u32>,
     /// Local pods that were removed.
     pub removed_endpoints: Vec<IpAddr>,
     /// Address blocks to delete.
@@ -64,7 +68,7 @@ pub struct PolicyPlan {
 impl PolicyPlan {
     /// From a change of the model.
     pub fn of_delta(delta: &PolicyDelta) -> Self {
-        let mut plan = Self::default();
+        let mut plan = Self { node: delta.node.map(encode_enforcement), ..Self::default() };
         for (&id, text) in &delta.names {
             match text {
                 Some(text) => plan.names.push((id, text.clone())),
@@ -107,7 +111,7 @@ impl PolicyPlan {
     /// The changes from `held` to `state`.
     pub fn of_state(state: &PolicyState, held: &PolicyDump) -> Self {
         let wanted = encode(state);
-        let mut plan = Self::default();
+        let mut plan = Self { node: (wanted.node != held.node).then_some(wanted.node), ..Self::default() };
         (plan.names, plan.removed_names) = diff(&wanted.names, &held.names);
         (plan.rows, plan.removed_rows) = diff(&wanted.rows, &held.rows);
         (plan.blocks, plan.removed_blocks) = diff(&wanted.blocks, &held.blocks);
@@ -128,7 +132,10 @@ impl PolicyPlan {
 
     /// Number of entries whose change may change a verdict.
     pub fn changes(&self) -> usize {
-        self.versioned_changes() + self.endpoints.len() + self.removed_endpoints.len()
+        self.versioned_changes()
+            + self.endpoints.len()
+            + self.removed_endpoints.len()
+            + usize::from(self.node.is_some())
     }
 
     /// Number of entries of `POLICY`, `BLOCKS` and `IDENTITIES` to write or delete.
@@ -158,6 +165,7 @@ pub fn fits(state: &PolicyState, capacity: impl Fn(&'static str) -> u32) -> Resu
 pub fn encode(state: &PolicyState) -> PolicyDump {
     PolicyDump {
         names: state.names.clone(),
+        node: encode_enforcement(state.node),
         domains: state.domains.clone(),
         rows: state.rows.iter().map(|(key, row)| (encode_key(key), encode_row(row))).collect(),
         peers: state.peers.iter().map(|(&address, ids)| (address.into(), (ids.identity, ids.namespace))).collect(),

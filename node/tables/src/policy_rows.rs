@@ -257,6 +257,8 @@ pub fn verify_policy(state: &skep_netmodel::PolicyState, held: &PolicyDump) -> V
     compare("BLOCKS", &wanted.blocks, &held.blocks, block, &mut found);
     let endpoint =
         |address: &IpAddr, flags: &u32| (address.to_string(), format!("policed {}", decode_enforcement(*flags)));
+    let node = |(): &(), flags: &u32| ("node policy".to_owned(), decode_enforcement(*flags).to_string());
+    compare("CONFIG", &[((), wanted.node)].into(), &[((), held.node)].into(), node, &mut found);
     compare("ENDPOINTS", &wanted.endpoints, &held.endpoints, endpoint, &mut found);
     compare("DOMAINS", &wanted.domains, &held.domains, |pattern, id| (pattern.clone(), id.to_string()), &mut found);
     compare("NAMES", &wanted.names, &held.names, |id, name| (id.to_string(), name.clone()), &mut found);

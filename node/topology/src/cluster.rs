@@ -9,7 +9,8 @@ use ipnet::IpNet;
 use skep_abi::Metric;
 use skep_bpf::{Datapath, EndpointSpec, LinkSpec, OVERLAY_VNI, Options, TUNNEL_PORT, Xdp};
 use skep_cni::{
-    Attachment, CniRequest, Endpoints, Network, OVERHEAD_V4, OVERHEAD_V6, OVERLAY, Uplink, Uplinks, ensure_overlay,
+    Attachment, CniRequest, Endpoints, Network, OVERHEAD_V4, OVERHEAD_V6, OVERLAY, Uplink, Uplinks,
+    WIREGUARD_OVERHEAD_V4, WIREGUARD_OVERHEAD_V6, WireGuard, ensure_overlay,
 };
 use skep_guard::{Cgroup, Netns};
 use skep_netmodel::{NodeSpec, RoutingMode, plan_routing};
@@ -35,6 +36,8 @@ pub struct Setup {
     pub pods: u8,
     /// How packets get to other nodes.
     pub routing: RoutingMode,
+    /// Whether the tunnel must be encrypted. The nodes get WireGuard devices without keys.
+    pub is_encrypted: bool,
     /// Whether nodes prefer to reach each other by IPv6.
     pub over_ipv6: bool,
     /// Prefixes outside the cluster that are not masqueraded.
@@ -73,6 +76,8 @@ pub struct Member {
     pub network: Arc<Network>,
     /// The namespace.
     pub netns: Arc<Netns>,
+    /// The devices for [`Setup::is_encrypted`], or why the kernel has refused them.
+    pub wireguard: Option<std::io::Result<WireGuard>>,
     datapath: Arc<Shared>,
     /// The interfaces at the start.
     links: Vec<Uplink>,
@@ -138,6 +143,7 @@ impl Default for Setup {
             nodes: 2,
             pods: 1,
             routing: RoutingMode::Native,
+            is_encrypted: false,
             over_ipv6: false,
             listed: Vec::new(),
             xdp: Xdp::default(),
@@ -216,7 +222,7 @@ impl Member {
         plug(switch, &netns, &name, &addresses)?;
         let pod_cidrs: Vec<IpNet> =
             vec![format!("10.42.{number}.0/24").parse()?, format!("fd00:42:{number}::/64").parse()?];
-        let mut spec = NodeSpec { name: name.clone(), addresses: addresses.to_vec(), pod_cidrs };
+        let mut spec = NodeSpec { name: name.clone(), addresses: addresses.to_vec(), pod_cidrs, ..NodeSpec::default() };
         if setup.over_ipv6 {
             spec.addresses.reverse();
         }
@@ -229,9 +235,14 @@ impl Member {
         if let Some(ports) = &setup.ports {
             options.nat_ports = ports.clone();
         }
+        options.requires_encryption = setup.is_encrypted;
         let mut overhead = 0;
+        let wireguard = setup.is_encrypted.then(|| {
+            overhead = if setup.over_ipv6 { WIREGUARD_OVERHEAD_V6 } else { WIREGUARD_OVERHEAD_V4 };
+            runtime.block_on(WireGuard::open(Some(&netns.path()), LINK, overhead))
+        });
         if setup.routing == RoutingMode::Vxlan {
-            overhead = if setup.over_ipv6 { OVERHEAD_V6 } else { OVERHEAD_V4 };
+            overhead += if setup.over_ipv6 { OVERHEAD_V6 } else { OVERHEAD_V4 };
             runtime.block_on(ensure_overlay(Some(&netns.path()), LINK, TUNNEL_PORT, overhead))?;
             options.overlay = Some(OVERLAY.to_owned());
         }
@@ -255,7 +266,7 @@ impl Member {
         let network = Arc::new(runtime.block_on(Network::open(network, endpoints))?);
         write_sysctl(&netns, "net/ipv4/icmp_ratelimit", "0")?;
         write_sysctl(&netns, "net/ipv6/icmp/ratelimit", "0")?;
-        Ok(Self { pods: Vec::new(), spec, network, netns, datapath: shared, links, options, pins, cgroup })
+        Ok(Self { pods: Vec::new(), spec, network, netns, wireguard, datapath: shared, links, options, pins, cgroup })
     }
 
     fn add_pod(&mut self, tag: &str, number: u8, annotations: &[(&str, &str)], runtime: &Runtime) -> Result<()> {

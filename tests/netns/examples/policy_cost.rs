@@ -3,8 +3,8 @@
 //! measures the program of a pod's interface alone, for a packet of an open connection and for a
 //! short connection.
 //!
-//! `policy_cost [POLICIES [SAMPLES]]` prints results as JSON lines. Each sample is the median of
-//! many turns.
+//! `policy_cost [POLICIES [SAMPLES [RULES]]]` prints results as JSON lines. Each sample is the
+//! median of many turns. With RULES, they are ClusterNetworkPolicies with that many rules each.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
@@ -61,13 +61,14 @@ fn main() -> Result<()> {
     let mut args = std::env::args().skip(1).map(|text| text.parse::<usize>());
     let policies = args.next().transpose()?.unwrap_or(1_000);
     let samples = args.next().transpose()?.unwrap_or(9);
+    let rules = args.next().transpose()?;
     let cluster = Cluster::new(&Setup { pods: 2, ..Setup::default() });
     let servers = [("same-node", cluster.pod(0, 1)), ("across", cluster.pod(1, 0))];
     for (_, pod) in servers {
         pod.netns.enter(start_server)??;
     }
     let mut made = Made::new(&cluster)?;
-    let states = [models(&cluster, 0)?, models(&cluster, policies)?];
+    let states = [models(&cluster, 0, None)?, models(&cluster, policies, rules)?];
     let (mut times, mut ratios) = ([Figures::new(), Figures::new()], Figures::new());
     for _ in 0..samples {
         let mut turns = [Figures::new(), Figures::new()];
@@ -100,13 +101,17 @@ fn main() -> Result<()> {
             times[1].entry(key).or_default().push(median(with));
         }
     }
+    let prefix = if rules.is_some() { "cluster_" } else { "" };
     for (of, times) in [0, policies].into_iter().zip(times) {
         for ((name, place), samples) in times {
-            Row::new("", name, Unit::Microseconds, samples).with("place", place).with("policies", of).print();
+            Row::new("", &format!("{prefix}{name}"), Unit::Microseconds, samples)
+                .with("place", place)
+                .with("policies", of)
+                .print();
         }
     }
     for ((name, place), samples) in ratios.into_iter().filter(|((name, _), _)| !name.starts_with("program")) {
-        let metric = format!("{name}_over_unpoliced");
+        let metric = format!("{prefix}{name}_over_unpoliced");
         Row::new("", &metric, Unit::Ratio, samples).with("place", place).with("policies", policies).print();
     }
     Ok(())
@@ -118,7 +123,7 @@ fn median(mut all: Vec<f64>) -> f64 {
 }
 
 /// The policies of each node. With policies, the last one allows all traffic between pods.
-fn models(cluster: &Cluster, policies: usize) -> Result<Vec<PolicyModel>> {
+fn models(cluster: &Cluster, policies: usize, rules: Option<usize>) -> Result<Vec<PolicyModel>> {
     let mut pods: Vec<(usize, String, IpAddr)> = Vec::new();
     for (number, node) in cluster.nodes.iter().enumerate() {
         pods.extend(node.pods.iter().map(|pod| (number, pod.name.clone(), pod.addresses[0])));
@@ -133,6 +138,19 @@ fn models(cluster: &Cluster, policies: usize) -> Result<Vec<PolicyModel>> {
             "ingress": [{"from": [others]}], "egress": [{"to": [others]}]});
         object(&format!("p{number}"), spec)
     };
+    let cluster_policy = |number: usize, rules: usize| {
+        let rule = |index: usize| {
+            let network = format!("{}/32", Ipv4Addr::from(0x6440_0000 + (number * rules + index) as u32));
+            // Only pods can be the peers of ingress.
+            match index == 0 || number == 0 && index == 1 {
+                true => json!({"action": "Accept", "peers": [{"namespaces": {}}]}),
+                false => json!({"action": "Deny", "peers": [{"networks": [network]}]}),
+            }
+        };
+        let spec = json!({"tier": "Admin", "priority": policies - number, "subject": {"namespaces": {}},
+            "ingress": [rule(0)], "egress": (1..rules).map(rule).collect::<Vec<_>>()});
+        json!({"metadata": {"name": format!("c{number}")}, "spec": spec})
+    };
     let model = |node: usize| {
         let mut model = PolicyModel::new([]);
         model.set_complete();
@@ -146,7 +164,10 @@ fn models(cluster: &Cluster, policies: usize) -> Result<Vec<PolicyModel>> {
             model.upsert_pod(&from_value(pod)?);
         }
         for number in (0..policies).rev() {
-            model.upsert_policy(&from_value(policy(number))?);
+            match rules {
+                Some(rules) => model.upsert_cluster_policy(&from_value(cluster_policy(number, rules))?),
+                None => model.upsert_policy(&from_value(policy(number))?),
+            }
         }
         ensure!(model.take_delta().problems.is_empty(), "the policies have problems");
         Ok(model)

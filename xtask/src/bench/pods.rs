@@ -76,6 +76,7 @@ pub(crate) fn run(profile: Profile, results: &mut Results) -> Result<()> {
     drop((plain, bridge, native, vxlan));
     say("policy overhead");
     example::run("policy_cost", &[POLICIES], NATIVE, profile, results)?;
+    example::run("policy_cost", &[POLICIES, "9", "10"], NATIVE, profile, results)?;
     say("policy change latency");
     example::run("policy_change", &KNOWN, NATIVE, profile, results)?;
     results.baseline = Some(PLAIN.to_owned());

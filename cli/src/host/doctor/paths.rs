@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use hickory_proto::rr::RecordType;
 use ipnet::IpNet;
-use skep_noded::{Options, TUNNEL_PORT};
+use skep_noded::{Encryption, Options, TUNNEL_PORT};
 use skep_observe::v1;
 
 use super::probe::{self, Echo, Pod};
@@ -210,13 +210,13 @@ impl<'a> Exam<'a> {
 
     fn small_mtu(&self, peer: &v1::Remote, len: usize) -> Diagnosis {
         let link = self.options.links.first().map_or("LINK", String::as_str);
-        let overhead = if peer.tunnel { skep_cni::OVERHEAD_V4 as usize } else { 0 };
+        let overhead = if peer.tunnel { self.options.network().overhead() as usize } else { 0 };
         Diagnosis::new(
             format!(
                 "the MTU is too large: of pods' {} bytes, the path to {} carries {len}",
                 self.pods[0].mtu, peer.node
             ),
-            format!("ip link set {link} mtu {} && skep restart, on all nodes; then recreate the pods", len + overhead),
+            format!("ip link set {link} mtu {} && skep restart, on all nodes", len + overhead),
         )
     }
 
@@ -235,6 +235,13 @@ impl<'a> Exam<'a> {
                 Diagnosis::new(
                     format!("{node} does not answer at {address}: it is down, or its firewall is closed"),
                     format!("skep status, on {node}"),
+                )
+            } else if peer.tunnel && self.options.encryption != Encryption::None {
+                Diagnosis::new(
+                    format!("{node} answers, but not through WireGuard: it has no key, or its UDP ports are blocked"),
+                    format!(
+                        "skep net encryption; skep firewall open, on {node}; allow 51871-51874/udp between the nodes"
+                    ),
                 )
             } else if peer.tunnel {
                 let cause =

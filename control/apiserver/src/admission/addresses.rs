@@ -45,7 +45,8 @@ pub(super) fn check(
     } else if let Some(node) = typed_ref::<Node>(new).filter(|_| attributes.request.user.node().is_some()) {
         let held = old.and_then(typed_ref).map(Claims::of).unwrap_or_default();
         check_pod_cidrs(admission, node, &held)?;
-        check_node_addresses(admission, &attributes.target.name, &Claims::of(node), &held)
+        let (name, claims) = (&attributes.target.name, Claims::of(node));
+        check_node_addresses(admission, name, &claims, &held).and_then(|()| check_keys(admission, name, &claims, &held))
     } else {
         Ok(())
     };
@@ -154,7 +155,8 @@ fn check_pod_cidrs(admission: &Admission, node: &Node, held: &Claims) -> Result<
     Err(ApiError::invalid("Node", "", node.metadata.name.as_deref().unwrap_or_default(), &[error]))
 }
 
-/// The address of a node that is not ready may have been given to another machine.
+/// The address of a node that is not ready may have been given to another machine. With WireGuard,
+/// the address decides whose key gets a node's traffic, so it is free only once that Node is gone.
 fn check_node_addresses(admission: &Admission, name: &str, new: &Claims, held: &Claims) -> Result<(), String> {
     let added: Vec<&IpAddr> = new.addresses.iter().filter(|address| !held.addresses.contains(address)).collect();
     if !added.is_empty() {
@@ -165,15 +167,25 @@ fn check_node_addresses(admission: &Admission, name: &str, new: &Claims, held: &
         if new.internal.len() > NODE_INTERNAL_IPS_MAX {
             return Err(format!("status.addresses: a node can report at most {NODE_INTERNAL_IPS_MAX} InternalIPs"));
         }
-        let mut holders = admission.holders.nodes.holders(*address).into_iter();
         let is_ready = |of: &Claims| of.ready_at.is_some_and(|at| Timestamp::now().duration_since(at) < STATUS_AGE_MAX);
-        if let Some((other, _)) =
-            holders.find(|(other, of)| other != name && is_ready(of) && of.internal.contains(address))
-        {
-            return Err(format!("status.addresses: {address} is the InternalIP of node {other:?}, which is ready"));
+        let holders = admission.holders.nodes.holders(*address).into_iter();
+        for (other, of) in holders.filter(|(other, of)| other != name && of.internal.contains(address)) {
+            let why = match (is_ready(&of), of.keys.is_empty()) {
+                (true, _) => "is ready",
+                (false, false) => "has a WireGuard key; delete that Node if its machine is gone",
+                (false, true) => continue,
+            };
+            return Err(format!("status.addresses: {address} is the InternalIP of node {other:?}, which {why}"));
         }
     }
     Ok(())
+}
+
+/// WireGuard has one peer for a key, so a copy would cut off the node that it belongs to.
+fn check_keys(admission: &Admission, name: &str, new: &Claims, held: &Claims) -> Result<(), String> {
+    let added = new.keys.iter().filter(|key| !held.keys.contains(key));
+    let holder = added.filter_map(|key| admission.holders.nodes.key_holder(key)).find(|other| other != name);
+    holder.map_or(Ok(()), |other| Err(format!("metadata.annotations: the WireGuard key belongs to node {other:?}")))
 }
 
 fn pod_ips(pod: &Pod) -> impl Iterator<Item = &String> {

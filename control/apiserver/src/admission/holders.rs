@@ -7,6 +7,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use ipnet::IpNet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Service};
+use skep_netmodel::WIREGUARD_KEYS;
 use skep_registry::Registry;
 
 use crate::cache::EventHandler;
@@ -20,6 +21,8 @@ pub(crate) struct Claims {
     /// The `InternalIP` addresses, to which other nodes send pod traffic.
     pub internal: Vec<IpAddr>,
     pub pod_cidrs: Vec<IpNet>,
+    /// Its public keys for WireGuard, also those in an invalid annotation.
+    pub keys: Vec<String>,
     /// When the node last reported Ready. `None` if it is not ready.
     pub ready_at: Option<Timestamp>,
 }
@@ -40,7 +43,9 @@ impl Claims {
         let listed = || node.status.iter().flat_map(|status| status.addresses.iter().flatten());
         let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
         let cidrs = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
+        let keys = WIREGUARD_KEYS.iter().filter_map(|slot| node.metadata.annotations.as_ref()?.get(*slot));
         Self {
+            keys: keys.filter_map(|text| text.split(',').next()).map(str::to_owned).collect(),
             addresses: listed().filter_map(|one| parse_ip(&one.address)).collect(),
             internal: listed()
                 .filter(|one| one.type_ == "InternalIP")
@@ -102,6 +107,11 @@ impl Index {
         let tables = self.read();
         let keys = tables.keys.get(&address).into_iter().flatten();
         keys.filter_map(|key| Some((key.clone(), Arc::clone(tables.by_key.get(key)?)))).collect()
+    }
+
+    /// The node that has a WireGuard key. Keys rarely change, so they have no index.
+    pub(crate) fn key_holder(&self, key: &String) -> Option<String> {
+        self.read().by_key.iter().find(|(_, claims)| claims.keys.contains(key)).map(|(name, _)| name.clone())
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Tables> {

@@ -165,7 +165,11 @@ async fn store(
     {
         return Ok(Attempt::Written(Arc::clone(cached)));
     }
-    commit(writer, &attributes, current, new, &encoded, &held).await
+    let attempt = commit(writer, &attributes, current, new, &encoded, &held).await?;
+    if options.request.dry_run && part == Part::Main && matches!(attempt, Attempt::Written(_)) {
+        writer.admission.advise(&attributes, new).await;
+    }
+    Ok(attempt)
 }
 
 /// Allocates values, then encodes and validates the object.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Pod};
 use kube::api::{Api, Patch, PatchParams, PostParams};
 use serde_json::{Value, from_value, json};
-use skep_apiserver::{AuditLogFile, AuditOptions, Options};
+use skep_apiserver::{AuditOptions, Options};
 
 use crate::harness::{SOON, Server, config_map, options};
 use crate::listening::Listening;
@@ -17,7 +17,12 @@ use crate::outside::Outside;
 pub(crate) fn options_with(dir: &Path, policy: &str, webhook: Option<PathBuf>) -> Options {
     let path = dir.join("policy.yaml");
     std::fs::write(&path, format!("apiVersion: audit.k8s.io/v1\nkind: Policy\n{policy}")).unwrap();
-    let log = AuditLogFile { path: dir.join("audit.log"), size_max_mb: 100, backups_max: 0, age_max_days: 0 };
+    let log = skep_telemetry::LogFileOptions {
+        path: dir.join("audit.log"),
+        size_max_mb: 100,
+        backups_max: 0,
+        age_max_days: 0,
+    };
     let audit = AuditOptions { policy: path, log: Some(log), webhook, webhook_wait: Duration::from_millis(100) };
     Options { audit: Some(audit), ..options(&["ServiceAccount"]) }
 }

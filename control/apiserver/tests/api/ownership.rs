@@ -167,6 +167,22 @@ async fn a_node_claims_no_address_of_others() {
     }
 }
 
+#[tokio::test]
+async fn a_node_takes_neither_the_key_nor_the_address_of_an_encrypting_node() {
+    let (server, node) = start(false).await;
+    let keyed = |key: &str| json!({"network.skep.io/wireguard-key-1": format!("{key},1")});
+    let status = json!({"addresses": [{"type": "InternalIP", "address": "192.0.2.26"}]});
+    let (all, own) = (Api::<Node>::all(server.client()), Api::<Node>::all(node));
+    create(&all, json!({"metadata": {"name": "z", "annotations": keyed("z")}, "status": status})).await;
+    all.get("z").await.unwrap();
+    let claim = Patch::Merge(json!({"status": status}));
+    expect(&message(own.patch_status("a", &PatchParams::default(), &claim).await), "delete that Node");
+    for (key, refusal) in [("z", "belongs to node \"z\""), ("a", "")] {
+        let patch = Patch::Merge(json!({"metadata": {"annotations": keyed(key)}}));
+        expect(&message(own.patch("a", &PatchParams::default(), &patch).await), refusal);
+    }
+}
+
 fn service(ip: &str, port: u16) -> Value {
     json!({"metadata": {"generateName": "s"}, "spec": {"externalIPs": [ip], "ports": [{"port": port}]}})
 }

@@ -52,7 +52,11 @@ impl World {
         let before = self.objects.remove(&(source, key.to_owned())).map(|(_, json)| json);
         self.objects.extend(now.clone().map(|now| ((source, key.to_owned()), (self.revision, now))));
         let change = ObjectChange { source, key: key.into(), revision: self.revision, now, before };
-        self.state.apply(Vec::from_iter(Record::decode(&change, true)), self.revision, Instant::now());
+        self.state.apply(
+            Vec::from_iter(Record::decode(&change, true, &Default::default())),
+            self.revision,
+            Instant::now(),
+        );
     }
 
     /// The state of a server that starts now.
@@ -64,7 +68,11 @@ impl World {
         let mut changes: Vec<_> = self.objects.iter().map(change).collect();
         changes.sort_by_key(|change| (change.source, change.revision));
         let mut state = State::default();
-        state.apply(changes.iter().filter_map(|it| Record::decode(it, false)).collect(), self.revision, Instant::now());
+        state.apply(
+            changes.iter().filter_map(|it| Record::decode(it, false, &Default::default())).collect(),
+            self.revision,
+            Instant::now(),
+        );
         state
     }
 

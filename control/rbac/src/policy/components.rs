@@ -119,6 +119,7 @@ fn processes() -> Vec<ClusterRole> {
                 rule(READ, &[NETWORKING], &["networkpolicies"]),
                 // For the UID in an Event about one.
                 rule(&["list"], &["policy.networking.k8s.io"], &["clusternetworkpolicies"]),
+                rule(&["list"], &["skep.io"], &["nodenetworkpolicies"]),
             ],
         ),
         // Bound in one namespace, to the nodes that serve Gateways and Ingresses (ADR 280).

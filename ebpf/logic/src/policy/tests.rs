@@ -193,6 +193,7 @@ fn tcp(src: (Ip4, u16), dst: (Ip4, u16), tcp_flags: u8) -> Flow {
         tcp_flags,
         reports: false,
         part: Part::Whole,
+        is_node: false,
     }
 }
 

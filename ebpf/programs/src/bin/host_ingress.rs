@@ -7,13 +7,13 @@
 use aya_ebpf::{macros::classifier, programs::TcContext};
 use skep_abi::{PROTO_ICMPV6, TcProgram};
 use skep_programs::{
-    DropReason, Skb, TcVerdict, answer_neighbour, has_hidden_packet, is_misplaced, is_of_vlan, receive, run_tc,
-    with_flow_cache,
+    DropReason, Hook, Skb, TcVerdict, answer_neighbour, guard_ingress, has_hidden_packet, is_misplaced, is_of_vlan,
+    receive, run_tc, with_flow_cache,
 };
 
 #[classifier]
 pub fn host_ingress(ctx: TcContext) -> i32 {
-    run_tc(&ctx, TcProgram::HostIngress, |skb| with_flow_cache(skb, read))
+    run_tc(&ctx, TcProgram::HostIngress, |skb| guard_ingress(skb, Hook::Link, with_flow_cache(skb, read)?))
 }
 
 #[inline(always)]

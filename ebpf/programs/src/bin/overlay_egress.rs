@@ -7,7 +7,7 @@
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
 use skep_abi::TcProgram;
-use skep_programs::{DropReason, Skb, TcVerdict, avoid_host_collision, reverse, run_tc};
+use skep_programs::{DropReason, Hook, Skb, TcVerdict, avoid_host_collision, may_leave_node, reverse, run_tc};
 
 #[classifier]
 pub fn overlay_egress(ctx: TcContext) -> i32 {
@@ -16,6 +16,9 @@ pub fn overlay_egress(ctx: TcContext) -> i32 {
 
 #[inline(always)]
 fn translate(skb: &Skb) -> Result<TcVerdict, DropReason> {
+    if !may_leave_node(skb, Hook::Link)? {
+        return Ok(TcVerdict::Drop);
+    }
     skb.split_for_tunnel()?;
     if skb.is_from_host()
         && let Some(frame) = skb.frame()?

@@ -6,7 +6,10 @@
 use aya_ebpf::{bindings::__sk_buff, macros::classifier, programs::TcContext};
 use skep_abi::TcProgram;
 use skep_logic::Frame;
-use skep_programs::{DropReason, Skb, TcVerdict, config, is_release, may_tunnel, receive, run_tc, with_flow_cache};
+use skep_programs::{
+    DropReason, Hook, Skb, TcVerdict, config, guard_ingress, is_release, may_tunnel, receive, requires_encryption,
+    run_tc, take_decrypted, with_flow_cache,
+};
 
 #[classifier]
 pub fn overlay_ingress(ctx: TcContext) -> i32 {
@@ -16,12 +19,15 @@ pub fn overlay_ingress(ctx: TcContext) -> i32 {
 #[inline(always)]
 fn deliver(skb: &Skb) -> Result<TcVerdict, DropReason> {
     let Some(config) = config() else { return Ok(TcVerdict::Drop) };
+    if !take_decrypted(skb) && requires_encryption() && !is_release(skb) {
+        return Err(DropReason::Unencrypted);
+    }
     // Other protocols have no use in the tunnel, and no source address to check.
     let Some(frame) = skb.frame()? else { return Err(DropReason::TunnelSource) };
     match check_sender(skb.raw(), frame, config.vni) {
         Sender::Valid => {
             skb.set_packet_host()?;
-            with_flow_cache(skb, |skb| receive(skb, frame))
+            guard_ingress(skb, Hook::Link, with_flow_cache(skb, |skb| receive(skb, frame))?)
         }
         Sender::WrongId => Err(DropReason::TunnelId),
         Sender::WrongSource => Err(DropReason::TunnelSource),

@@ -9,13 +9,14 @@ use aya_log_ebpf::info;
 use skep_abi::{EP_TRANSLATED, Endpoint, Metric, TcProgram};
 use skep_logic::{Frame, Malformed, Tables as _};
 use skep_programs::{
-    DropReason, Kernel, Served, Skb, TcVerdict, debugging, endpoint, is_for_tunnel, is_of_vlan, is_pods,
-    mark_translated, may_pass, note_decision, reverse, run_tc, send_from_netkit, sender, serve, with_flow_cache,
+    DropReason, Hook, Kernel, Served, Skb, TcVerdict, debugging, endpoint, guard_ingress, is_for_tunnel, is_of_vlan,
+    is_pods, mark_translated, may_pass, note_decision, reverse, run_tc, send_from_netkit, sender, serve,
+    with_flow_cache,
 };
 
 #[classifier]
 pub fn pod_egress(ctx: TcContext) -> i32 {
-    run_tc(&ctx, TcProgram::PodEgress, |skb| with_flow_cache(skb, send))
+    run_tc(&ctx, TcProgram::PodEgress, |skb| guard_ingress(skb, Hook::Pod, with_flow_cache(skb, send)?))
 }
 
 /// Runs before `pod_egress` if the pod has a netkit device, and shares its flow cache.

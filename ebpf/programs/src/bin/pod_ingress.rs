@@ -6,7 +6,7 @@
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
 use skep_abi::{EP_TRANSLATED, TcProgram};
-use skep_programs::{DropReason, Skb, TcVerdict, endpoint, may_enter, reverse, run_tc};
+use skep_programs::{DropReason, Hook, Skb, TcVerdict, endpoint, may_enter, may_leave_node, reverse, run_tc};
 
 #[classifier]
 pub fn pod_ingress(ctx: TcContext) -> i32 {
@@ -15,6 +15,9 @@ pub fn pod_ingress(ctx: TcContext) -> i32 {
 
 #[inline(always)]
 fn admit(skb: &Skb) -> Result<TcVerdict, DropReason> {
+    if !may_leave_node(skb, Hook::Pod)? {
+        return Ok(TcVerdict::Drop);
+    }
     let Some(frame) = skb.frame()? else { return Ok(TcVerdict::Next) };
     let (src, dst) = (endpoint(&frame.ip.src), endpoint(&frame.ip.dst));
     let may_be_reply = dst.as_ref().is_some_and(|dst| dst.flags & EP_TRANSLATED != 0);

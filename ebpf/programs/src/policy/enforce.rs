@@ -6,9 +6,10 @@ use skep_logic::{End, Flow, Frame, Malformed, Part, Verdict, enforce, is_enforce
 
 use crate::checked::arguments;
 use crate::event::report_policy;
+use crate::history::note_passed;
 use crate::maps::{FRAGMENTS, POLICY_CHECK, POLICY_SEARCH};
 use crate::scratch::PolicyCheck;
-use crate::{Kernel, Skb, count, is_followed, is_watched};
+use crate::{Kernel, Skb, count, is_followed};
 
 /// Whether policy lets a packet pass between two ends. An end that is not a local endpoint is
 /// `None`. Drops are counted by reason.
@@ -17,7 +18,7 @@ use crate::{Kernel, Skb, count, is_followed, is_watched};
 /// The transport header is cut short.
 #[inline(always)]
 pub fn may_pass(skb: &Skb, frame: &Frame, src: Option<&Endpoint>, dst: Option<&Endpoint>) -> Result<bool, Malformed> {
-    check_policy(skb, frame, &end(src), &end(dst), false)
+    check_pods(skb, frame, &end(src), &end(dst), false)
 }
 
 /// As [`may_pass`], for packets that the host stack sends to a pod.
@@ -26,21 +27,37 @@ pub fn may_pass(skb: &Skb, frame: &Frame, src: Option<&Endpoint>, dst: Option<&E
 /// The transport header is cut short.
 #[inline(always)]
 pub fn may_enter(skb: &Skb, frame: &Frame, src: Option<&Endpoint>, dst: Option<&Endpoint>) -> Result<bool, Malformed> {
-    check_policy(skb, frame, &end(src), &end(dst), true)
+    check_pods(skb, frame, &end(src), &end(dst), true)
 }
 
 #[inline(always)]
-fn check_policy(skb: &Skb, frame: &Frame, src: &End, dst: &End, from_stack: bool) -> Result<bool, Malformed> {
-    if !is_enforced(src, dst) {
-        return Ok(true);
+fn check_pods(skb: &Skb, frame: &Frame, src: &End, dst: &End, from_stack: bool) -> Result<bool, Malformed> {
+    let passes = !is_enforced(src, dst) || check_policy::<false>(skb, frame, src, dst, from_stack)?;
+    if passes {
+        note_passed(skb, frame);
     }
+    Ok(passes)
+}
+
+/// The verdict of the pods' policies, or of the node's.
+#[inline(always)]
+pub(super) fn check_policy<const IS_NODE: bool>(
+    skb: &Skb,
+    frame: &Frame,
+    src: &End,
+    dst: &End,
+    from_stack: bool,
+) -> Result<bool, Malformed> {
     let Some(check) = POLICY_CHECK.get_ptr_mut(0) else { return Ok(false) };
     // SAFETY: the row belongs to this CPU, and no other program runs on it until this one has its
     // verdict.
     let check = unsafe { &mut *check };
+    (check.flow.is_node, check.reported.is_node) = (IS_NODE, IS_NODE);
     let passes = match check_cache(skb.raw(), frame, check) {
         Cached::Miss => false,
         Cached::Pass => true,
+        // The node is also a router, whose errors are about flows that it does not track.
+        Cached::IcmpError if IS_NODE && src.flags != 0 => true,
         Cached::IcmpError => concerns_known_flow(skb.raw(), frame, &mut check.reported),
         Cached::Malformed => return Err(Malformed),
     };
@@ -63,9 +80,7 @@ fn check_policy(skb: &Skb, frame: &Frame, src: &End, dst: &End, from_stack: bool
         return Ok(true);
     }
     // Not in `judge`, to save stack.
-    if is_watched() {
-        report_policy(&check.flow, FLOW_DROPPED.into(), check.reason);
-    }
+    report_policy(&check.flow, FLOW_DROPPED.into(), check.reason);
     Ok(false)
 }
 
@@ -73,9 +88,20 @@ fn check_policy(skb: &Skb, frame: &Frame, src: &End, dst: &End, from_stack: bool
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn note_audit(flow: *const Flow, verdict: Verdict) -> i32 {
+    arguments!(flow or 0);
     count(Metric::PolicyAudited, 0);
-    let reason = if verdict == Verdict::Egress { Metric::DropEgressPolicy } else { Metric::DropIngressPolicy };
-    if is_watched() { report_policy(flow, FLOW_AUDITED.into(), reason as u32) } else { 0 }
+    report_policy(flow, FLOW_AUDITED.into(), reason(flow, verdict) as u32)
+}
+
+/// The reason for a verdict that denies a flow.
+#[inline(always)]
+fn reason(flow: &Flow, verdict: Verdict) -> Metric {
+    match (flow.is_node, verdict == Verdict::Egress) {
+        (false, false) => Metric::DropIngressPolicy,
+        (false, true) => Metric::DropEgressPolicy,
+        (true, false) => Metric::DropNodeIngressPolicy,
+        (true, true) => Metric::DropNodeEgressPolicy,
+    }
 }
 
 #[inline(always)]
@@ -137,8 +163,7 @@ fn passes(skb: &Skb, check: &mut PolicyCheck) -> bool {
             }
             return true;
         }
-        Verdict::Egress => Metric::DropEgressPolicy,
-        Verdict::Ingress => Metric::DropIngressPolicy,
+        denied => reason(flow, denied),
     };
     count(reason, skb.len());
     *denied_by = reason as u32;

@@ -3,6 +3,7 @@
 //! Enumerations are texts and all fields are optional, because the definition in a cluster may be
 //! another one than Skep's. What is not understood fails closed when a policy is parsed.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -13,7 +14,12 @@ use serde::{Deserialize, Serialize};
 use crate::identity::Labels;
 use crate::selector::Selector;
 
-/// A policy for pods of any namespace, which is evaluated before or after their NetworkPolicies.
+/// The start of a [`ClusterNetworkPolicy`]'s name if it stands for a NodeNetworkPolicy. No object
+/// has a slash in its name.
+pub const NODE_POLICY_PREFIX: &str = "node/";
+
+/// A policy for pods of any namespace, which is evaluated before or after their NetworkPolicies. A
+/// NodeNetworkPolicy (`skep.io/v1alpha1`) has the same fields, and [becomes one](Self::for_nodes).
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterNetworkPolicy {
@@ -32,6 +38,9 @@ pub struct ClusterPolicySpec {
     pub(crate) subject: ClusterPeer,
     pub(crate) ingress: Vec<ClusterRule>,
     pub(crate) egress: Vec<ClusterRule>,
+    /// The servers' TCP ports, in a NodeNetworkPolicy.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) failsafe: Vec<u16>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -103,9 +112,58 @@ pub(crate) struct PortRange {
 }
 
 impl ClusterNetworkPolicy {
-    /// Whether a peer selects nodes.
+    /// The form of a decoded NodeNetworkPolicy that nodes get. `failsafe` are the TCP ports of the
+    /// API server and the store.
+    #[must_use]
+    pub fn for_nodes(mut self, failsafe: &[u16]) -> Self {
+        self.metadata.name = self.metadata.name.map(|name| format!("{NODE_POLICY_PREFIX}{name}"));
+        self.spec.failsafe = failsafe.to_vec();
+        self
+    }
+
+    /// Whether it stands for a NodeNetworkPolicy.
+    pub fn is_for_nodes(&self) -> bool {
+        self.metadata.name.as_ref().is_some_and(|name| name.starts_with(NODE_POLICY_PREFIX))
+    }
+
+    /// Whether a node with these labels is its subject.
+    pub fn has_subject_node(&self, labels: &Labels) -> bool {
+        let selector = self.spec.subject.nodes.as_ref().filter(|_| self.is_for_nodes()).and_then(Selector::parse);
+        selector.is_some_and(|selector| selector.matches(labels))
+    }
+
+    /// Whether its subject or a peer selects nodes.
     pub fn selects_nodes(&self) -> bool {
-        self.spec.egress.iter().flat_map(|rule| &rule.peers).any(|peer| peer.nodes.is_some())
+        self.is_for_nodes() || self.node_peers() > 0
+    }
+
+    /// The number of its peers that select nodes.
+    pub fn node_peers(&self) -> usize {
+        self.peers().filter(|peer| peer.nodes.is_some()).count()
+    }
+
+    /// Whether a peer has domain names.
+    pub fn has_domains(&self) -> bool {
+        self.peers().any(|peer| peer.domain_names.is_some())
+    }
+
+    fn peers(&self) -> impl Iterator<Item = &ClusterPeer> {
+        self.spec.ingress.iter().chain(&self.spec.egress).flat_map(|rule| &rule.peers)
+    }
+
+    /// The same policy with `networks` in place of domain names. `resolved` has the known names of
+    /// addresses, in lower case and without a final dot.
+    #[must_use]
+    pub fn with_domains(mut self, resolved: &BTreeMap<IpAddr, String>) -> Self {
+        for peer in self.spec.egress.iter_mut().flat_map(|rule| &mut rule.peers) {
+            let Some(patterns) = peer.domain_names.take() else { continue };
+            let patterns: Vec<String> = patterns.iter().map(|it| it.trim_end_matches('.').to_lowercase()).collect();
+            let has =
+                |name: &str| patterns.iter().any(|it| it.strip_prefix('*').map_or(it == name, |it| name.ends_with(it)));
+            let addresses = resolved.iter().filter(|(_, name)| has(name)).map(|(address, _)| IpNet::from(*address));
+            peer.networks = Some(addresses.map(|net| net.to_string()).collect());
+        }
+        self
     }
 
     /// The same policy with the addresses of the selected nodes as `networks`, because nodes do not
@@ -113,7 +171,7 @@ impl ClusterNetworkPolicy {
     #[must_use]
     pub fn with_nodes<'a>(&self, nodes: impl Iterator<Item = &'a (Labels, Vec<IpAddr>)> + Clone) -> Self {
         let mut policy = self.clone();
-        for peer in policy.spec.egress.iter_mut().flat_map(|rule| &mut rule.peers) {
+        for peer in policy.spec.ingress.iter_mut().chain(&mut policy.spec.egress).flat_map(|rule| &mut rule.peers) {
             let Some(selector) = peer.nodes.as_ref().and_then(Selector::parse) else { continue };
             let selected = nodes.clone().filter(|(labels, _)| selector.matches(labels));
             let networks = selected.flat_map(|(_, addresses)| addresses).map(|it| IpNet::from(it.to_canonical()));

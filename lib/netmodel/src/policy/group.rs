@@ -38,6 +38,8 @@ pub(crate) enum GroupKey {
 pub(crate) enum Scope {
     Own(String),
     Selected(Selector),
+    /// No pods, but the node itself.
+    Node,
 }
 
 /// Members of a group, and the policies that use it, with the number of uses.
@@ -86,6 +88,7 @@ impl GroupKey {
         let in_scope = match scope {
             Scope::Own(own) => *own == identity.namespace,
             Scope::Selected(selector) => selector.matches(labels),
+            Scope::Node => false,
         };
         in_scope && pods.matches(&identity.labels)
     }

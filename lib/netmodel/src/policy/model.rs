@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
 use self::admit::Quotas;
-use crate::identity::{Identity, Ids, Labels, shorten};
+use crate::identity::{Identity, Ids, Labels, NODE, shorten};
 use crate::policy::group::{Group, GroupKey};
 use crate::policy::parse::{Policy, parse, parse_cluster};
 use crate::policy::state::Tables;
@@ -56,6 +56,8 @@ pub struct PolicyModel {
     charged: BTreeMap<ObjectName, BTreeSet<String>>,
     /// Policies whose size in `row_quota` is out of date.
     uncounted: BTreeSet<ObjectName>,
+    /// TCP ports that no NodeNetworkPolicy closes, besides the defaults and the servers'.
+    failsafe: Vec<u16>,
     /// Whether all policies and pods are known.
     complete: bool,
     /// Whether a list is being applied, whose rows are compiled once at its end.
@@ -100,7 +102,7 @@ struct BlockEntry {
     groups: usize,
 }
 
-/// An identity of pods on this node.
+/// An identity of pods on this node, or the node while a policy selects it.
 #[derive(Debug, Default)]
 struct Subject {
     attached: usize,
@@ -136,9 +138,16 @@ impl PolicyModel {
             row_quota: Quotas::of_rows(),
             charged: BTreeMap::new(),
             uncounted: BTreeSet::new(),
+            failsafe: Vec::new(),
             complete: false,
             is_relisting: false,
         }
+    }
+
+    /// The same empty model, in which no NodeNetworkPolicy closes these TCP ports.
+    #[must_use]
+    pub fn with_failsafe(self, failsafe: Vec<u16>) -> Self {
+        Self { failsafe, ..self }
     }
 
     /// The desired content of the tables.
@@ -233,10 +242,18 @@ impl PolicyModel {
     }
 
     fn selects(&self, policy: &Policy, identity: u32) -> bool {
+        if identity == NODE {
+            return policy.is_for_node();
+        }
         self.identities.get(&identity).is_some_and(|IdentityEntry { key, .. }| {
             let has = |namespace: &NamespaceEntry| policy.subjects.has_namespace(&key.namespace, &namespace.labels);
             self.namespaces.get(&key.namespace).is_some_and(has) && policy.subjects.has_pod(&key.labels)
         })
+    }
+
+    /// The namespace that a subject's rows are charged to. The node's is empty.
+    fn namespace_of(&self, subject: u32) -> Option<&str> {
+        self.identities.get(&subject).map(|entry| entry.key.namespace.as_str()).or((subject == NODE).then_some(""))
     }
 
     fn set_policy(&mut self, name: &ObjectName, policy: Option<Policy>) {
@@ -327,6 +344,9 @@ impl PolicyModel {
 
     fn link_policy(&mut self, name: &ObjectName, policy: Policy) {
         let id = self.allocate_id(&policy_text(name));
+        if policy.is_for_node() {
+            self.subjects.entry(NODE).or_default();
+        }
         let selected: Vec<u32> = self.subjects.keys().copied().filter(|id| self.selects(&policy, *id)).collect();
         for subject in selected {
             self.subjects.entry(subject).or_default().policies.insert(name.clone());

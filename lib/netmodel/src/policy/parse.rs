@@ -28,6 +28,8 @@ pub(crate) struct Policy {
     pub(crate) enforced: Enforcement,
     pub(crate) ingress: Vec<PolicyRule>,
     pub(crate) egress: Vec<PolicyRule>,
+    /// TCP ports that stay open, if the subject is the node.
+    pub(crate) failsafe: Vec<u16>,
 }
 
 /// A rule: its peers, and the ports that they may use.
@@ -44,15 +46,20 @@ pub(crate) struct PolicyRule {
 }
 
 impl Policy {
+    pub(crate) fn is_for_node(&self) -> bool {
+        self.subjects.scope == Scope::Node
+    }
+
     pub(crate) fn differs_only_in_rules(&self, other: &Self) -> bool {
         let head = |it: &Self| (it.tier, it.priority, it.is_audit, it.enforced);
-        head(self) == head(other) && self.subjects == other.subjects
+        head(self) == head(other) && self.subjects == other.subjects && self.failsafe == other.failsafe
     }
 
     /// The same policy with rules that have all failed closed.
     pub(crate) fn closed(&self) -> Self {
         let closed = |rules: &[PolicyRule]| rules.iter().map(|rule| PolicyRule::closed(rule.action)).collect();
-        Self { subjects: self.subjects.clone(), ingress: closed(&self.ingress), egress: closed(&self.egress), ..*self }
+        let (subjects, failsafe) = (self.subjects.clone(), self.failsafe.clone());
+        Self { subjects, failsafe, ingress: closed(&self.ingress), egress: closed(&self.egress), ..*self }
     }
 }
 
@@ -106,8 +113,16 @@ pub(crate) fn parse(policy: &NetworkPolicy, name: &ObjectName, problems: &mut Ve
     };
     let subjects = PodGroup { scope: Scope::Own(name.namespace.clone()), pods };
     let tier = Tier::NetworkPolicy;
-    let mut parsed =
-        Policy { subjects, tier, priority: 0, is_audit, enforced, ingress: Vec::new(), egress: Vec::new() };
+    let mut parsed = Policy {
+        subjects,
+        tier,
+        priority: 0,
+        is_audit,
+        enforced,
+        ingress: Vec::new(),
+        egress: Vec::new(),
+        failsafe: Vec::new(),
+    };
     for (index, rule) in ingress.iter().enumerate().filter(|_| enforced.ingress) {
         let at = format!("spec.ingress[{index}]");
         let peers = peers(rule.from.as_deref(), &format!("{at}.from"), &mut reporter);

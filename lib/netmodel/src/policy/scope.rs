@@ -67,7 +67,7 @@ impl PodGroup {
     pub fn namespace(&self) -> Option<&str> {
         match &self.scope {
             Scope::Own(name) => Some(name),
-            Scope::Selected(_) => None,
+            Scope::Selected(_) | Scope::Node => None,
         }
     }
 
@@ -87,6 +87,7 @@ impl PodGroup {
         match &self.scope {
             Scope::Own(own) => own == name,
             Scope::Selected(selector) => selector.matches(labels),
+            Scope::Node => false,
         }
     }
 

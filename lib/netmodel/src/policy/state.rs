@@ -32,6 +32,8 @@ pub struct PolicyState {
     pub domains: BTreeMap<String, u32>,
     /// Pods of this node.
     pub endpoints: BTreeMap<IpAddr, Enforcement>,
+    /// The node itself.
+    pub node: Enforcement,
 }
 
 /// Changes of the policy tables; `None` means removed.
@@ -49,6 +51,8 @@ pub struct PolicyDelta {
     pub domains: BTreeMap<String, Option<u32>>,
     /// Pods of this node.
     pub endpoints: BTreeMap<IpAddr, Option<Enforcement>>,
+    /// The node itself, if it has changed.
+    pub node: Option<Enforcement>,
     /// Fields that are invalid or exceed a limit.
     pub problems: Vec<Problem>,
 }
@@ -62,6 +66,7 @@ impl PolicyDelta {
             + self.blocks.len()
             + self.domains.len()
             + self.endpoints.len()
+            + usize::from(self.node.is_some())
     }
 
     /// Whether nothing changed.
@@ -96,6 +101,12 @@ impl Tables {
 
     pub(crate) fn set_domain(&mut self, pattern: &str, id: Option<u32>) {
         set(&mut self.state.domains, &mut self.delta.domains, pattern.to_owned(), id);
+    }
+
+    pub(crate) fn set_node(&mut self, enforced: Enforcement) {
+        if std::mem::replace(&mut self.state.node, enforced) != enforced {
+            self.delta.node = Some(enforced);
+        }
     }
 
     pub(crate) fn set_endpoint(&mut self, address: IpAddr, enforced: Option<Enforcement>) {

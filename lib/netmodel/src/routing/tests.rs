@@ -5,6 +5,7 @@ fn node(name: &str, addresses: &[&str], pod_cidrs: &[&str]) -> NodeSpec {
         name: name.to_owned(),
         addresses: addresses.iter().map(|text| text.parse().unwrap()).collect(),
         pod_cidrs: pod_cidrs.iter().map(|text| text.parse().unwrap()).collect(),
+        ..Default::default()
     }
 }
 

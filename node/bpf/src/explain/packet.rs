@@ -215,7 +215,10 @@ impl Explainer<'_> {
         match reason {
             Metric::DropEgressPolicy | Metric::DropIngressPolicy => {
                 self.judge(seen, program == "pod_ingress", steps)?;
-                outcome.policies = self.denying(seen, reason == Metric::DropIngressPolicy)?;
+                outcome.policies = self.denying(seen, reason)?;
+            }
+            Metric::DropNodeEgressPolicy | Metric::DropNodeIngressPolicy => {
+                outcome.policies = self.denying(seen, reason)?;
             }
             _ => {
                 let held = self.service_entry(seen.destination, seen.proto, program == "pod_egress");

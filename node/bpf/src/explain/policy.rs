@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use skep_abi::{
-    ACTION_PASS, EP_EGRESS, EP_INGRESS, NAME_POLICY, NODE_OWN, POLICY, POLICY_EGRESS, POLICY_INGRESS, PolicyRow,
-    PolicyRule, TIER_NETWORK_POLICY,
+    ACTION_PASS, EP_EGRESS, EP_INGRESS, Metric, NAME_POLICY, NODE_OWN, POLICY, POLICY_EGRESS, POLICY_INGRESS,
+    PolicyRow, PolicyRule, TIER_NETWORK_POLICY,
 };
 
 use super::frame::Ends;
@@ -32,7 +32,7 @@ impl Explainer<'_> {
     /// Adds the step for the policies of the pod `own`. Returns whether they allow the packet.
     fn judge_direction(&self, own: IpAddr, direction: u8, ends: &Ends, steps: &mut Vec<Step>) -> Result<bool, Error> {
         let is_ingress = direction == POLICY_INGRESS;
-        let rows = self.kernel.matching_rows(ends.source.ip(), ends.destination, ends.proto, direction)?;
+        let rows = self.kernel.matching_rows((ends.source.ip(), ends.destination, ends.proto), direction, false)?;
         let first = rows.iter().map(|(_, row)| *row).fold(PolicyRow::default(), PolicyRow::merge);
         let (decider, text) = (first.decider(), |rule| self.kernel.rule_text(rule, direction));
         let mut decision = match decider {
@@ -47,7 +47,8 @@ impl Explainer<'_> {
         if let Some(rule) = passed {
             decision = format!("passed by {}; {decision}", text(rule)?);
         }
-        let audited = self.kernel.denying_rule((ends.source.ip(), ends.destination, ends.proto), is_ingress, true)?;
+        let reason = if is_ingress { Metric::DropIngressPolicy } else { Metric::DropEgressPolicy };
+        let audited = self.kernel.denying_rule((ends.source.ip(), ends.destination, ends.proto), reason, true)?;
         if let Some(rule) = audited.filter(|_| first.allows()) {
             decision = format!("{decision}; audit: would be denied by {rule}");
         }
@@ -60,8 +61,9 @@ impl Explainer<'_> {
     }
 
     /// The rule that denies a packet, or else the NetworkPolicies that isolate its pod.
-    pub(super) fn denying(&self, ends: &Ends, is_ingress: bool) -> Result<Vec<String>, Error> {
-        match self.kernel.denying_rule((ends.source.ip(), ends.destination, ends.proto), is_ingress, false)? {
+    pub(super) fn denying(&self, ends: &Ends, reason: Metric) -> Result<Vec<String>, Error> {
+        let is_ingress = reason == Metric::DropIngressPolicy;
+        match self.kernel.denying_rule((ends.source.ip(), ends.destination, ends.proto), reason, false)? {
             Some(rule) => Ok(vec![rule]),
             None => self.policies(if is_ingress { ends.destination } else { ends.source }.ip(), is_ingress),
         }

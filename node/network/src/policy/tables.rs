@@ -30,7 +30,8 @@ struct State {
     model: PolicyModel,
     /// A server of the node that policies select like a pod.
     server: Option<Arc<Pod>>,
-    /// The local pods, for a new model.
+    /// The failsafe ports and the local pods, for a new model.
+    failsafe: Vec<u16>,
     attached: BTreeMap<IpAddr, ObjectName>,
     /// Cancelled when this state is replaced after a panic.
     discarded: CancellationToken,
@@ -45,13 +46,13 @@ struct State {
 
 impl PolicyTables {
     /// Starts from what the kernel's tables hold. `server` is a server of the node that policies
-    /// select like a pod.
+    /// select like a pod. No policy closes the node's TCP ports in `failsafe`.
     ///
     /// # Errors
     /// The tables cannot be read.
-    pub(crate) fn open(datapath: Arc<Datapath>, server: Option<Pod>) -> Result<Self> {
+    pub(crate) fn open(datapath: Arc<Datapath>, server: Option<Pod>, failsafe: Vec<u16>) -> Result<Self> {
         let former = datapath.inspect().policy_ids().context("read the policy tables")?;
-        let state = State::new(former, server.map(Arc::new), BTreeMap::new());
+        let state = State::new(former, server.map(Arc::new), failsafe, BTreeMap::new());
         Ok(Self { datapath, state: Mutex::new(state), directory: OnceLock::new() })
     }
 
@@ -137,8 +138,13 @@ impl PolicyTables {
 
 impl State {
     /// `former` has the ids in the kernel's tables.
-    fn new(former: Vec<(u32, String)>, server: Option<Arc<Pod>>, attached: BTreeMap<IpAddr, ObjectName>) -> Self {
-        let mut model = PolicyModel::new(former);
+    fn new(
+        former: Vec<(u32, String)>,
+        server: Option<Arc<Pod>>,
+        failsafe: Vec<u16>,
+        attached: BTreeMap<IpAddr, ObjectName>,
+    ) -> Self {
+        let mut model = PolicyModel::new(former).with_failsafe(failsafe.clone());
         attached.iter().for_each(|(address, pod)| model.attach(*address, &pod.namespace, &pod.name));
         let (pods, namespaces, policies, cluster_policies) =
             (Listing::new(), Listing::new(), Listing::new(), Listing::new());
@@ -146,6 +152,7 @@ impl State {
         Self {
             model,
             server,
+            failsafe,
             attached,
             discarded,
             problems,
@@ -162,7 +169,7 @@ impl State {
         state.lock().unwrap_or_else(|poisoned| {
             let mut held = poisoned.into_inner();
             held.discarded.cancel();
-            *held = Self::new(former(), held.server.clone(), held.attached.clone());
+            *held = Self::new(former(), held.server.clone(), held.failsafe.clone(), held.attached.clone());
             state.clear_poison();
             held
         })
@@ -284,7 +291,8 @@ mod tests {
     #[test]
     fn a_model_is_not_used_after_a_panic() {
         let address = IpAddr::from([10, 42, 0, 5]);
-        let state = Mutex::new(State::new(Vec::new(), None, [(address, ObjectName::new("x", "web"))].into()));
+        let state =
+            Mutex::new(State::new(Vec::new(), None, Vec::new(), [(address, ObjectName::new("x", "web"))].into()));
         let discarded = State::lock(&state, Vec::new).discarded.clone();
         let panicked = skep_supervisor::catch(|| {
             let mut state = State::lock(&state, Vec::new);

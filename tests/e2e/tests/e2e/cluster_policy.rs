@@ -9,7 +9,7 @@ use skep_testkit::fleet::Options;
 use skep_testkit::wait_until;
 
 /// The address of the fleet's router.
-const OUTSIDE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 254);
+pub(crate) const OUTSIDE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 254);
 
 fn policy(name: &str, tier: &str, rules: (&str, Value)) -> String {
     let subject = json!({"namespaces": {"matchLabels": {"guarded": "yes"}}});
@@ -22,7 +22,7 @@ fn from_clients(action: &str) -> (&'static str, Value) {
     ("ingress", json!({"action": action, "from": [{"pods": {"podSelector": {"matchLabels": {"app": "client"}}}}]}))
 }
 
-fn run(test: &TestFleet, name: &str, app: &str, node: &str, args: &[&str]) -> Result<()> {
+pub(crate) fn run(test: &TestFleet, name: &str, app: &str, node: &str, args: &[&str]) -> Result<()> {
     let probe =
         args.contains(&"serve").then(|| json!({"tcpSocket": {"port": 8080}, "periodSeconds": 1, "timeoutSeconds": 30}));
     let container = json!({"name": "echo", "image": "skep-echo:v1", "args": args, "readinessProbe": probe});

@@ -33,6 +33,7 @@ mod node;
 mod node_limits;
 mod operators;
 mod pods;
+mod policy_preview;
 mod proxy;
 mod rollouts;
 mod room;

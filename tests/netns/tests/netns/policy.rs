@@ -6,6 +6,7 @@ mod domains;
 mod explained;
 mod flows;
 mod hits;
+mod node;
 mod older;
 mod random;
 mod tiers;

@@ -205,6 +205,7 @@ fn routes_follow_the_nodes() {
         name: "node3".to_owned(),
         addresses: vec!["203.0.113.9".parse().unwrap()],
         pod_cidrs: vec!["10.42.3.0/24".parse().unwrap()],
+        ..Default::default()
     };
     let applied = sync(&[own, other, strange]);
     assert_eq!((applied.written, applied.removed, applied.refused.len()), (2, 0, 1));

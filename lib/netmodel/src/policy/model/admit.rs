@@ -127,10 +127,10 @@ impl PolicyModel {
             self.charged.remove(name).into_iter().flatten().map(|it| (it, 0)).collect();
         let selected = self.subjects.iter().filter(|(_, subject)| subject.policies.contains(name));
         let (mut each, mut namespaces) = (None, BTreeSet::new());
-        for identity in selected.filter_map(|(id, _)| self.identities.get(id)) {
-            let sum = rows.entry(identity.key.namespace.clone()).or_default();
+        for namespace in selected.filter_map(|(id, _)| self.namespace_of(*id)) {
+            let sum = rows.entry(namespace.to_owned()).or_default();
             *sum = sum.saturating_add(*each.get_or_insert_with(|| self.rows_len(name)));
-            namespaces.insert(identity.key.namespace.clone());
+            namespaces.insert(namespace.to_owned());
         }
         self.charged.extend((!namespaces.is_empty()).then(|| (name.clone(), namespaces)));
         rows

@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Dirty, PolicyModel, Subject};
+use crate::identity::{FAILSAFE, NODE};
+use crate::policy::failsafe::failsafe;
 use crate::policy::group::Peer;
 use crate::policy::parse::{Policy, PolicyRule};
-use crate::policy::{Direction, Enforcement, Ports, Row, RowKey, Rule, Tier};
+use crate::policy::{Action, Direction, Enforcement, Ports, Row, RowKey, Rule, Tier};
 use crate::{ANY_POD, ANYONE, ObjectName};
 
 /// Each changed peer costs a pass over all groups. With more of them, one full pass is cheaper.
@@ -25,6 +27,7 @@ impl PolicyModel {
             return;
         }
         self.admit_rows();
+        self.compile_node();
         let mut users = BTreeMap::new();
         for (subject, dirty) in std::mem::take(&mut self.dirty) {
             match dirty {
@@ -37,6 +40,19 @@ impl PolicyModel {
                 Dirty::All | Dirty::Peers(_) => self.compile_rows(subject, None),
             }
             self.compile_enforcement(subject);
+        }
+    }
+
+    /// The node has names and rows only while a policy selects it.
+    fn compile_node(&mut self) {
+        let Some(node) = self.subjects.get(&NODE).filter(|_| self.dirty.contains_key(&NODE)) else { return };
+        let (is_selected, enforced) = (!node.policies.is_empty(), self.enforcement_of(node));
+        if !is_selected {
+            self.subjects.remove(&NODE);
+        }
+        self.tables.set_node(enforced);
+        for (id, text) in [(NODE, "this node"), (FAILSAFE, "policy failsafe")] {
+            self.tables.set_name(id, is_selected.then(|| text.to_owned()));
         }
     }
 
@@ -79,7 +95,7 @@ impl PolicyModel {
 
     fn wanted(&self, subject: u32, only: Option<Only<'_>>) -> BTreeMap<RowKey, Row> {
         let mut rows = BTreeMap::<RowKey, Row>::new();
-        let Some((held, identity)) = self.subjects.get(&subject).zip(self.identities.get(&subject)) else {
+        let Some((held, namespace)) = self.subjects.get(&subject).zip(self.namespace_of(subject)) else {
             return rows;
         };
         let (only, users) = only.unzip();
@@ -103,9 +119,14 @@ impl PolicyModel {
             if let Some(rule) = default.filter(|_| only.is_none_or(|peer| peer == ANYONE)) {
                 add(ANYONE, Ports::ANY, rule);
             }
+            if subject == NODE && only.is_none_or(|peer| peer == ANYONE) {
+                let more = selecting.iter().flat_map(|(_, entry)| &entry.policy.failsafe).chain(&self.failsafe);
+                let rule = Rule { policy: FAILSAFE, tier: Tier::Admin, priority: 0, index: 0, action: Action::Accept };
+                failsafe(direction, more.copied()).for_each(|ports| add(ANYONE, ports, rule));
+            }
             let entries = entries.filter(|(name, _)| users.flatten().is_none_or(|users| users.contains(*name)));
             for (_, entry) in entries.filter(|(_, entry)| isolating.is_none() || entry.policy.tier != Tier::Baseline) {
-                let closed = entry.closed_in.contains(&identity.key.namespace).then(|| entry.policy.closed());
+                let closed = entry.closed_in.contains(namespace).then(|| entry.policy.closed());
                 let Policy { tier, priority, ingress, egress, .. } = closed.as_ref().unwrap_or(&entry.policy);
                 for (index, rule) in if direction == Direction::Ingress { ingress } else { egress }.iter().enumerate() {
                     let index = u16::try_from(index).unwrap_or(u16::MAX);

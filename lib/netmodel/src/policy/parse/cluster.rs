@@ -1,4 +1,4 @@
-//! Decodes ClusterNetworkPolicies.
+//! Decodes ClusterNetworkPolicies and NodeNetworkPolicies.
 
 use super::{Policy, PolicyRule, is_audit, parse_net};
 use crate::identity::PROTOCOLS;
@@ -25,11 +25,17 @@ pub(crate) fn parse_cluster(
         "Baseline" => Tier::Baseline,
         _ => return None,
     };
-    let (namespaces, pods) = selectors(&spec.subject)?;
+    let is_for_node = policy.is_for_nodes();
+    let subjects = match is_for_node {
+        true => PodGroup { scope: Scope::Node, pods: Selector::default() },
+        false => {
+            selectors(&spec.subject).map(|(namespaces, pods)| PodGroup { scope: Scope::Selected(namespaces), pods })?
+        }
+    };
     let is_audit = is_audit("ClusterNetworkPolicy", &policy.metadata, name, problems);
     let mut rules = |direction: Direction, rules: &[ClusterRule]| {
         let parse = |(index, rule): (usize, &ClusterRule)| {
-            parse_rule(rule, direction).unwrap_or_else(|field| {
+            parse_rule(rule, direction, is_for_node).unwrap_or_else(|field| {
                 let closed = PolicyRule::closed(action(rule).unwrap_or(Action::Deny));
                 let cause = Cause::FailsClosed(closed.action == Action::Deny);
                 let field = format!("spec.{direction}[{index}].{field}");
@@ -40,10 +46,12 @@ pub(crate) fn parse_cluster(
         rules.iter().enumerate().map(parse).collect()
     };
     Some(Policy {
-        subjects: PodGroup { scope: Scope::Selected(namespaces), pods },
+        subjects,
         tier,
         is_audit,
-        priority: spec.priority.clamp(0, PRIORITY_MAX.into()) as u16,
+        // A node's failsafe ports have priority 0.
+        priority: spec.priority.clamp(0, PRIORITY_MAX.into()) as u16 + u16::from(is_for_node),
+        failsafe: spec.failsafe.clone(),
         enforced: Enforcement { ingress: !spec.ingress.is_empty(), egress: !spec.egress.is_empty() },
         ingress: rules(Direction::Ingress, &spec.ingress),
         egress: rules(Direction::Egress, &spec.egress),
@@ -51,7 +59,7 @@ pub(crate) fn parse_cluster(
 }
 
 /// The error is the field that is not understood.
-fn parse_rule(rule: &ClusterRule, direction: Direction) -> Result<PolicyRule, String> {
+fn parse_rule(rule: &ClusterRule, direction: Direction, is_for_node: bool) -> Result<PolicyRule, String> {
     let mut parsed = PolicyRule { action: action(rule).ok_or("action")?, ..PolicyRule::default() };
     let field = if direction == Direction::Ingress { "from" } else { "to" };
     if rule.peers.is_empty() {
@@ -59,6 +67,7 @@ fn parse_rule(rule: &ClusterRule, direction: Direction) -> Result<PolicyRule, St
     }
     for (index, peer) in rule.peers.iter().enumerate() {
         let peers = match &peer.domain_names {
+            _ if is_for_node => peers(peer),
             _ if direction == Direction::Ingress => pods(peer),
             Some(names) => names.iter().map(|name| domain(name).filter(|_| parsed.action == Action::Accept)).collect(),
             None => peers(peer),

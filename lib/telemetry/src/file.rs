@@ -1,29 +1,45 @@
-//! The log file, with rotation by size, number and age.
+//! A file of lines, with rotation by size, number and age.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
-
-use crate::options::AuditLogFile;
 
 /// The upper bound for a file's age.
 const DAYS_MAX: u64 = 100_000;
 /// The timestamp in a rotated file's name, e.g. `audit-2026-01-02T15-04-05.000.log`.
 const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 
-pub(super) struct LogFile {
-    options: AuditLogFile,
+/// A log file that is rotated.
+#[derive(Clone, Debug)]
+pub struct LogFileOptions {
+    /// The file. `-` means standard output.
+    pub path: PathBuf,
+    /// The size at which the file is rotated, in megabytes.
+    pub size_max_mb: u64,
+    /// How many old files are kept. 0 means all.
+    pub backups_max: usize,
+    /// How long old files are kept, in days. 0 means forever.
+    pub age_max_days: u64,
+}
+
+/// An open log file, which only its owner can read.
+#[derive(Debug)]
+pub struct LogFile {
+    options: LogFileOptions,
     /// `None` for standard output.
     file: Option<File>,
     len: u64,
 }
 
 impl LogFile {
-    pub(super) fn open(options: &AuditLogFile) -> io::Result<Self> {
+    /// Opens the file to append to it, or creates it.
+    ///
+    /// # Errors
+    /// The file cannot be opened.
+    pub fn open(options: &LogFileOptions) -> io::Result<Self> {
         let mut new = Self { options: options.clone(), file: None, len: 0 };
         if options.path != Path::new("-") {
             new.reopen()?;
@@ -39,10 +55,13 @@ impl LogFile {
     }
 
     /// Appends events, each on a line.
-    pub(super) fn write(&mut self, events: &[Bytes]) -> io::Result<()> {
-        let mut text = Vec::with_capacity(events.iter().map(|event| event.len() + 1).sum());
+    ///
+    /// # Errors
+    /// The file cannot be written or rotated.
+    pub fn write(&mut self, events: &[impl AsRef<[u8]>]) -> io::Result<()> {
+        let mut text = Vec::with_capacity(events.iter().map(|event| event.as_ref().len() + 1).sum());
         for event in events {
-            text.extend_from_slice(event);
+            text.extend_from_slice(event.as_ref());
             text.push(b'\n');
         }
         if self.file.is_none() {
@@ -107,9 +126,9 @@ mod tests {
         let path = dir.path().join("audit.log");
         fs::write(dir.path().join("audit-2020-01-02T15-04-05.000.log"), "old").unwrap();
         fs::write(dir.path().join("audit-other.log"), "not a log").unwrap();
-        let options = AuditLogFile { path: path.clone(), size_max_mb: 1, backups_max: 2, age_max_days: 30 };
+        let options = LogFileOptions { path: path.clone(), size_max_mb: 1, backups_max: 2, age_max_days: 30 };
         let mut log = LogFile::open(&options).unwrap();
-        let event = Bytes::from(vec![b'x'; 700 << 10]);
+        let event = vec![b'x'; 700 << 10];
         for files in [1, 2, 3, 3] {
             log.write(std::slice::from_ref(&event)).unwrap();
             let names =

@@ -1,0 +1,297 @@
+//! The WireGuard devices, and the routing table that sends the tunnel's packets through them (ADR
+//! 324). They outlive the daemon, and only the kernel has the private keys.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use futures::TryStreamExt as _;
+use nl_wireguard::{
+    WireguardHandle, WireguardIpAddress, WireguardParsed, WireguardParsedDeviceFlags, WireguardParsedPeerFlags,
+    WireguardPeerParsed,
+};
+use rtnetlink::packet_route::IpProtocol;
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RulePortRange};
+use rtnetlink::{IpVersion, LinkWireguard};
+use skep_netmodel::{WIREGUARD_DEVICES, WireGuardPeer, WireGuardSpec, wireguard_ports};
+use tokio::task::JoinHandle;
+
+use crate::link::{Links, host_prefix_len, into_io, route_to};
+use crate::netns::Netns;
+use crate::route::prefix;
+
+/// The bytes that WireGuard adds to a packet with an outer IPv4 header: IPv4, UDP, its own header
+/// and the authentication tag.
+pub const WIREGUARD_OVERHEAD_V4: u32 = 20 + 8 + 16 + 16;
+/// The same for an outer IPv6 header.
+pub const WIREGUARD_OVERHEAD_V6: u32 = 40 + 8 + 16 + 16;
+
+/// The id of the routing table, and the priority of its rule.
+const TABLE: u8 = 213;
+/// systemd-networkd removes the rules and routes of all other protocols.
+const PROTOCOL: RouteProtocol = RouteProtocol::Kernel;
+/// The persistent keepalive of a probed peer. Setting it starts a handshake at once.
+const PROBE_INTERVAL_S: u16 = 5;
+
+/// A node's WireGuard devices. Methods must not change them concurrently.
+#[derive(Debug)]
+pub struct WireGuard {
+    links: Links,
+    handle: WireguardHandle,
+    connection: JoinHandle<()>,
+    /// Interface indexes, in the order of [`WIREGUARD_DEVICES`].
+    devices: Vec<u32>,
+}
+
+/// The state in the kernel.
+#[derive(Clone, Debug, Default)]
+pub struct WireGuardStatus {
+    /// The public key in each slot, in Base64. `None` unless both of its devices have it.
+    pub keys: [Option<String>; 2],
+    /// The peers of each device, by their keys.
+    pub peers: [BTreeMap<String, PeerStatus>; 4],
+    /// The device for each tunnel endpoint.
+    pub routes: BTreeMap<IpAddr, usize>,
+}
+
+/// A peer in the kernel.
+#[derive(Clone, Debug)]
+pub struct PeerStatus {
+    /// Its settings. The endpoint follows the peer's packets.
+    pub spec: WireGuardPeer,
+    /// The time of the last handshake, if there was one.
+    pub handshake: Option<SystemTime>,
+    /// Bytes received.
+    pub rx_bytes: u64,
+    /// Bytes sent.
+    pub tx_bytes: u64,
+}
+
+impl WireGuard {
+    /// Creates the devices in the node's network namespace, or adopts them. Their packets leave
+    /// through `link`, and are `overhead` bytes longer than the packets inside.
+    ///
+    /// # Errors
+    /// The kernel has no WireGuard, or a UDP port is in use.
+    pub async fn open(netns: Option<&Path>, link: &str, overhead: u32) -> io::Result<Self> {
+        let node = netns.map_or_else(Netns::current, Netns::open)?;
+        let links = Links::connect(&node).await?;
+        let missing = || io::Error::new(io::ErrorKind::NotFound, format!("interface {link} not found"));
+        let mtu = links.get(link).await?.ok_or_else(missing)?.mtu.saturating_sub(overhead);
+        let (connection, handle, _messages) = node.run(nl_wireguard::new_connection).await?;
+        let mut new = Self { links, handle, connection: tokio::spawn(connection), devices: Vec::new() };
+        for (device, (name, port)) in WIREGUARD_DEVICES.into_iter().zip(wireguard_ports()).enumerate() {
+            if new.links.get(name).await?.is_none() {
+                let added = new.links.handle.link().add(LinkWireguard::new(name).build()).execute().await;
+                added.map_err(into_io).map_err(explain_missing_module)?;
+            }
+            let index = new.links.get(name).await?.ok_or(io::ErrorKind::NotFound)?.index;
+            new.devices.push(index);
+            new.configure(device, |config| config.listen_port = Some(port)).await?;
+            new.links.set_mtu(index, mtu).await?;
+            node.run(|| crate::sysctl::prepare_overlay(name)).await?;
+            let up = new.links.set_up(index).await;
+            up.map_err(|error| io::Error::new(error.kind(), format!("listen on UDP port {port}: {error}")))?;
+        }
+        Ok(new)
+    }
+
+    /// Reads keys, peers and routes.
+    ///
+    /// # Errors
+    /// A netlink request fails.
+    pub async fn status(&self) -> io::Result<WireGuardStatus> {
+        let (mut status, mut keys) = (WireGuardStatus::default(), Vec::new());
+        for (name, peers) in WIREGUARD_DEVICES.into_iter().zip(&mut status.peers) {
+            let device = self.handle.clone().get_by_name(name).await.map_err(io::Error::other)?;
+            peers.extend(device.peers.into_iter().flatten().filter_map(decode_peer));
+            keys.push(device.public_key);
+        }
+        status.keys = [0, 2].map(|first| keys[first].clone().filter(|_| keys[first] == keys[first + 1]));
+        for route in own_routes(&self.links).await? {
+            let is_device = |index: &u32| route.attributes.contains(&RouteAttribute::Oif(*index));
+            status
+                .routes
+                .extend(prefix(&route).map(|prefix| prefix.addr()).zip(self.devices.iter().position(is_device)));
+        }
+        Ok(status)
+    }
+
+    /// Puts a new random key into a slot, or with `false` erases its key. Both remove its peers.
+    ///
+    /// # Errors
+    /// A netlink request fails.
+    pub async fn set_key(&self, slot: usize, has_key: bool) -> io::Result<()> {
+        // The kernel clamps the key, and takes zeros for none.
+        let key = BASE64_STANDARD.encode(if has_key { rand::random::<[u8; 32]>() } else { [0; 32] });
+        for device in [2 * slot, 2 * slot + 1] {
+            let set = self.configure(device, |config| {
+                config.private_key = Some(key.clone());
+                config.flags = Some(vec![WireguardParsedDeviceFlags::ReplacePeers]);
+            });
+            set.await?;
+        }
+        Ok(())
+    }
+
+    /// Adds peers, then changes routes, and removes peers last. Returns the routes that the kernel
+    /// has refused.
+    ///
+    /// # Errors
+    /// Another netlink request fails.
+    pub async fn apply(&self, spec: &WireGuardSpec, held: &WireGuardStatus) -> io::Result<Vec<(IpAddr, io::Error)>> {
+        for (device, (wanted, held)) in spec.peers.iter().zip(&held.peers).enumerate() {
+            let is_held = |key: &String, peer: &WireGuardPeer| {
+                held.get(key)
+                    .is_some_and(|it| it.spec.addresses == peer.addresses && it.spec.is_probed == peer.is_probed)
+            };
+            let changed = wanted.iter().filter(|(key, peer)| !is_held(key, peer));
+            let encode = |(key, peer): (&String, _)| encode_peer(key, peer, held.get(key));
+            self.set_peers(device, changed.map(encode).collect()).await?;
+        }
+        let mut refused = Vec::new();
+        for (&end, &device) in spec.routes.iter().filter(|(end, device)| held.routes.get(end) != Some(device)) {
+            let route =
+                route(end, host_prefix_len(end))?.output_interface(self.devices[device]).scope(RouteScope::Link);
+            refused.extend(self.links.replace_route(route.build()).await.err().map(|error| (end, error)));
+        }
+        for &end in held.routes.keys().filter(|end| !spec.routes.contains_key(end)) {
+            self.links.remove_route(route(end, host_prefix_len(end))?.scope(RouteScope::NoWhere).build()).await?;
+        }
+        for (device, (wanted, held)) in spec.peers.iter().zip(&held.peers).enumerate() {
+            let gone = held.keys().filter(|key| !wanted.contains_key(*key));
+            self.set_peers(device, gone.map(|key| WireguardPeerParsed::remove(key)).collect()).await?;
+        }
+        Ok(refused)
+    }
+
+    /// Routes the node's packets to a UDP port by the routing table, in the family of `own`. With
+    /// `is_required`, those without a route there are dropped.
+    ///
+    /// # Errors
+    /// A netlink request fails.
+    pub async fn ensure_rule(&self, own: IpAddr, port: u16, is_required: bool) -> io::Result<()> {
+        let any: IpAddr = if own.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let unreachable = route(any, 0)?.kind(RouteType::Unreachable).build();
+        match is_required {
+            // Rewriting it would be taken for a change of the node's routes.
+            true if own_routes(&self.links).await?.iter().any(|it| {
+                it.header.kind == RouteType::Unreachable
+                    && it.header.address_family == unreachable.header.address_family
+            }) => {}
+            true => self.links.replace_route(unreachable.clone()).await?,
+            false => self.links.remove_route(unreachable.clone()).await?,
+        }
+        let mut rule =
+            self.links.handle.rule().add().table_id(TABLE.into()).priority(TABLE.into()).action(RuleAction::ToTable);
+        rule.message_mut().header.family = unreachable.header.address_family;
+        rule.message_mut().attributes.extend([
+            RuleAttribute::Protocol(PROTOCOL),
+            // IPv6 forwards a neighbour's packet even if it has the node's source address.
+            RuleAttribute::Iifname("lo".to_owned()),
+            RuleAttribute::IpProtocol(IpProtocol::Udp),
+            RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port }),
+        ]);
+        match rule.execute().await.map_err(into_io) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            added => added,
+        }
+    }
+
+    async fn set_peers(&self, device: usize, peers: Vec<WireguardPeerParsed>) -> io::Result<()> {
+        if peers.is_empty() { Ok(()) } else { self.configure(device, |config| config.peers = Some(peers)).await }
+    }
+
+    async fn configure(&self, device: usize, change: impl FnOnce(&mut WireguardParsed)) -> io::Result<()> {
+        let mut config = WireguardParsed::default();
+        config.iface_index = Some(self.devices[device]);
+        change(&mut config);
+        self.handle.clone().set(config).await.map_err(io::Error::other)
+    }
+}
+
+impl Drop for WireGuard {
+    fn drop(&mut self) {
+        self.connection.abort();
+    }
+}
+
+/// Removes the devices with their keys, the routing table and its rules from the caller's network
+/// namespace. Without any device, it does nothing.
+///
+/// # Errors
+/// A netlink request fails.
+pub async fn remove_wireguard() -> io::Result<()> {
+    let links = Links::connect(&Netns::current()?).await?;
+    if links.get(WIREGUARD_DEVICES[0]).await?.is_none() {
+        return Ok(());
+    }
+    for family in [IpVersion::V4, IpVersion::V6] {
+        let rules: Vec<_> = links.handle.rule().get(family).execute().try_collect().await.map_err(into_io)?;
+        let is_own = |attributes: &[_]| attributes.contains(&RuleAttribute::Protocol(PROTOCOL));
+        for rule in rules.into_iter().filter(|rule| rule.header.table == TABLE && is_own(&rule.attributes)) {
+            // A host without IPv6 lists the rules of IPv4 again, and finds none to remove.
+            match links.handle.rule().del(rule).execute().await.map_err(into_io) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+    }
+    for route in own_routes(&links).await? {
+        links.remove_route(route).await?;
+    }
+    for name in WIREGUARD_DEVICES.into_iter().rev() {
+        if let Some(device) = links.get(name).await? {
+            links.delete(device.index).await?;
+        }
+    }
+    Ok(())
+}
+
+fn explain_missing_module(error: io::Error) -> io::Error {
+    match error.kind() {
+        kind @ io::ErrorKind::Unsupported => io::Error::new(
+            kind,
+            "the kernel has no WireGuard: install its module (CONFIG_WIREGUARD), or use --encryption none",
+        ),
+        _ => error,
+    }
+}
+
+fn route(to: IpAddr, len: u8) -> io::Result<rtnetlink::RouteMessageBuilder<IpAddr>> {
+    Ok(route_to(to, len)?.table_id(TABLE.into()).protocol(PROTOCOL))
+}
+
+async fn own_routes(links: &Links) -> io::Result<Vec<RouteMessage>> {
+    let is_own = |route: &RouteMessage| route.header.table == TABLE && route.header.protocol == PROTOCOL;
+    Ok(links.routes().await?.into_iter().filter(is_own).collect())
+}
+
+fn encode_peer(key: &str, spec: &WireGuardPeer, held: Option<&PeerStatus>) -> WireguardPeerParsed {
+    let allowed =
+        |&ip_addr: &IpAddr| WireguardIpAddress { ip_addr, prefix_length: host_prefix_len(ip_addr), flags: None };
+    let mut peer = WireguardPeerParsed::default();
+    peer.public_key = Some(key.to_owned());
+    peer.persistent_keepalive = Some(if spec.is_probed { PROBE_INTERVAL_S } else { 0 });
+    // While the kernel replaces the addresses, it drops the peer's packets.
+    if held.is_none_or(|held| held.spec.addresses != spec.addresses) {
+        (peer.endpoint, peer.allowed_ips) = (Some(spec.endpoint), Some(spec.addresses.iter().map(allowed).collect()));
+        peer.flags = Some(vec![WireguardParsedPeerFlags::ReplaceAllowedIps]);
+    }
+    peer
+}
+
+fn decode_peer(peer: WireguardPeerParsed) -> Option<(String, PeerStatus)> {
+    let mut addresses: Vec<IpAddr> = peer.allowed_ips.iter().flatten().map(|allowed| allowed.ip_addr).collect();
+    addresses.sort_unstable();
+    let endpoint = peer.endpoint.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
+    let spec = WireGuardPeer { endpoint, addresses, is_probed: peer.persistent_keepalive.is_some_and(|it| it != 0) };
+    let handshake = peer.last_handshake.and_then(|since: Duration| SystemTime::UNIX_EPOCH.checked_add(since));
+    let (rx_bytes, tx_bytes) = (peer.rx_bytes.unwrap_or(0), peer.tx_bytes.unwrap_or(0));
+    Some((peer.public_key?, PeerStatus { spec, handshake, rx_bytes, tx_bytes }))
+}
