@@ -8,7 +8,7 @@ mode() {
 }
 # is MACHINE PEERS: the states of the machine's peers, such as "b=encrypted c=blocked".
 is() { [ "$(on "$1" "skep net encryption -o json | jq --raw-output 'map(.node + \"=\" + .state) | join(\" \")'")" = "$2" ]; }
-keys() { kubectl get nodes -o json | jq --raw-output '.items[].metadata.annotations | to_entries[] | select(.key | test("wireguard")) | .value'; }
+keys() { kubectl get nodes -o json | jq --raw-output '.items[] | .metadata.annotations // {} | to_entries[] | select(.key | test("wireguard")) | .value'; }
 
 # capture NAME: records the packets on the switch that have a pod's address, the tunnel's port, or the pings' payload.
 capture() {
@@ -78,9 +78,12 @@ vm up b --kernel oldest
 healthy b
 
 step "it fails closed: without the routing rule, to a node without a key, and to a deleted node"
-target=$(kubectl "get pods --selector app=echo --field-selector spec.nodeName=b -o 'jsonpath={.items[0].status.podIP}'")
 reaches() { kubectl exec ping -- ping -c 1 -W 5 -p a5 "$1"; }
-eventually reaches "$target"
+# The power cut has changed its address.
+address() { kubectl "get pod target -o 'jsonpath={.status.podIP}'"; }
+is_back() { reaches "$(address)"; }
+eventually is_back
+target=$(address)
 on a 'kill -STOP $(systemctl show --value -p MainPID skep-node); ip rule del priority 213'
 on a "! curl --silent --max-time 3 http://$target:8080/"
 on a 'kill -CONT $(systemctl show --value -p MainPID skep-node)'

@@ -54,7 +54,7 @@ fn the_tunnel_works_only_inside_wireguard() {
             send(&cluster.outside, (second.spec.addresses[0], TUNNEL_PORT).into(), &vxlan);
         });
         // Nothing passes beside the tunnel.
-        let (to, via) = (server.addresses[0], second.spec.addresses[0]);
+        let (to, via) = (server.addresses[0], second.spec.addresses.iter().find(|it| it.is_ipv4()).unwrap());
         let route = |verb| first.netns.ip(&["route", verb, &to.to_string(), "via", &via.to_string()]).unwrap();
         route("add");
         rises(first, Metric::DropUnencrypted, 1, || drop(datagrams(&first.netns, 0, to).send(b"x")));
