@@ -28,7 +28,7 @@ const SLICES: usize = 3;
 const PODS: usize = 4;
 const POLICIES: usize = 5;
 const CLUSTER_POLICIES: usize = 7;
-const LEASES: usize = 8;
+const LEASES: usize = 9;
 
 /// A store with one server.
 #[derive(Default)]

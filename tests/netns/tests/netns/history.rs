@@ -12,13 +12,14 @@ use crate::policy::{rises, set_policy};
 
 const HOUR: Duration = Duration::from_hours(1);
 
-/// Source, destination, protocol and count, sorted.
+/// Source, destination, protocol and count, sorted. A count is at most 3, because it includes the
+/// handshakes that slow neighbour discovery repeats.
 fn kept(node: &Member, verdict: u8) -> Vec<(IpAddr, SocketAddr, u8, u32)> {
     let watch = FlowWatch { verdicts: verdict.into(), ..FlowWatch::default() };
     let events = node.datapath().inspect().recent_flows(HOUR, &watch).unwrap().into_iter();
     let events = events.filter(|(event, _)| !event.dst.is_multicast());
     let mut rows: Vec<_> = events
-        .map(|(it, count)| (it.src.into(), (IpAddr::from(it.dst), it.dst_port.get()).into(), it.proto, count))
+        .map(|(it, count)| (it.src.into(), (IpAddr::from(it.dst), it.dst_port.get()).into(), it.proto, count.min(3)))
         .collect();
     rows.sort_unstable();
     rows
