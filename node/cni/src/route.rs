@@ -32,8 +32,10 @@ pub struct RoutesApplied {
     pub written: usize,
     /// Routes removed.
     pub removed: usize,
-    /// Routes that the kernel refused. The operator must provide routes to a node that is not a
-    /// neighbour.
+    /// Routes through nodes that are not neighbours. They are left out, so the packets follow the
+    /// host's other routes, and the routers must know the prefixes.
+    pub indirect: Vec<RouteSpec>,
+    /// Routes that the kernel refused for another reason.
     pub refused: Vec<RouteRefused>,
 }
 
@@ -87,10 +89,17 @@ impl Network {
             let wanted = self.route(spec, overlay, vni);
             match async { self.links.replace_route(wanted?).await }.await {
                 Ok(()) => applied.written += 1,
+                Err(error) if matches!(spec.hop, Hop::Via(_)) && is_off_link(&error) => {
+                    applied.indirect.push(spec.clone());
+                }
                 Err(source) => applied.refused.push(RouteRefused { route: spec.clone(), source }),
             }
         }
-        let prefixes: BTreeSet<IpNet> = specs.iter().map(|spec| spec.prefix).collect();
+        let mut prefixes: BTreeSet<IpNet> = specs.iter().map(|spec| spec.prefix).collect();
+        // A node that has moved behind a router must not keep its old route.
+        for spec in &applied.indirect {
+            prefixes.remove(&spec.prefix);
+        }
         for route in held {
             // Only the prefix is compared: a route with another gateway was replaced above.
             if prefix(&route).is_none_or(|prefix| !prefixes.contains(&prefix)) {
@@ -155,6 +164,11 @@ impl Network {
         };
         Ok(route.build())
     }
+}
+
+/// Whether the kernel refused a gateway that is on none of the host's links.
+fn is_off_link(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NetworkUnreachable | io::ErrorKind::HostUnreachable)
 }
 
 /// The kernel removes IPv4 routes without an event if their interface goes down, or their source

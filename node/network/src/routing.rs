@@ -73,6 +73,8 @@ pub(crate) struct Routing {
     nodes: Nodes,
     /// The problems of the last plan, which are not logged again.
     problems: Vec<String>,
+    /// The number of pod CIDRs that the last write left to routers.
+    indirect: usize,
     /// Until the first list of Nodes is complete, the routes of an earlier daemon stay unchanged.
     listing: Listing<Arc<Node>>,
 }
@@ -85,6 +87,7 @@ impl Routing {
             network,
             encryptor,
             problems: Vec::new(),
+            indirect: 0,
             nodes: Nodes::new(),
             listing: Listing::new(),
         }
@@ -173,9 +176,15 @@ impl Routing {
         let prefixes = tokio::task::spawn_blocking(move || datapath.sync_remotes(&remotes)).await??;
         let applied = self.network.sync_routes(&spec.routes, skep_bpf::OVERLAY_VNI).await.context("write routes")?;
         for refused in &applied.refused {
-            tracing::warn!(
-                error = refused as &dyn std::error::Error,
-                "failed to add a route to a node's pods; add it manually if that node is behind a router"
+            tracing::warn!(error = refused as &dyn std::error::Error, "failed to add a route to a node's pods");
+        }
+        if std::mem::replace(&mut self.indirect, applied.indirect.len()) != self.indirect
+            && let Some(first) = applied.indirect.first()
+        {
+            tracing::info!(
+                prefixes = self.indirect,
+                first = %first.prefix,
+                "some nodes are not neighbours; routers must know their pod CIDRs, by BGP or static routes"
             );
         }
         if prefixes + applied.written + applied.removed > 0 {

@@ -200,19 +200,23 @@ fn routes_follow_the_nodes() {
     assert_eq!(sync(std::slice::from_ref(&own)).removed, 2);
     assert!(node.datapath().inspect().remotes().unwrap().iter().all(|row| row.name == "node1"));
     call(&pod.netns, far.addresses[0]).unwrap_err();
-    // The node returns with another range. A node that is not on the switch cannot be reached.
+    // The node returns with another range. A node that is not on the switch gets no route.
     let strange = skep_netmodel::NodeSpec {
         name: "node3".to_owned(),
         addresses: vec!["203.0.113.9".parse().unwrap()],
         pod_cidrs: vec!["10.42.3.0/24".parse().unwrap()],
         ..Default::default()
     };
-    let applied = sync(&[own, other, strange]);
-    assert_eq!((applied.written, applied.removed, applied.refused.len()), (2, 0, 1));
-    assert_eq!(applied.refused[0].to_string(), "route to 10.42.3.0/24 via 203.0.113.9");
+    let applied = sync(&[own.clone(), other.clone(), strange]);
+    assert_eq!((applied.written, applied.removed, applied.refused.len()), (2, 0, 0));
+    assert_eq!(Vec::from_iter(applied.indirect.iter().map(|route| route.prefix.to_string())), ["10.42.3.0/24"]);
     call(&pod.netns, far.addresses[0]).unwrap();
     let row = node.datapath().inspect().remote(far.addresses[1]).unwrap().unwrap();
     assert_eq!((row.name.as_str(), row.pods, row.tunnel), ("node2", true, false));
+    // A node that moves behind a router loses its routes.
+    let addresses = ["203.0.113.2", "2001:db8:7::2"].map(|text| text.parse().unwrap()).to_vec();
+    let applied = sync(&[own, skep_netmodel::NodeSpec { addresses, ..other }]);
+    assert_eq!((applied.removed, applied.indirect.len(), applied.refused.len()), (2, 2, 0));
 }
 
 #[test]
