@@ -6,8 +6,9 @@ use crate::policy::{Direction, Ports};
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// In both directions: BGP, the store, the API server, the kubelet and the tunnel.
-const BOTH: [(u8, u16); 6] = [(TCP, 179), (TCP, 2379), (TCP, 2380), (TCP, 6443), (TCP, 10250), (UDP, 8472)];
+/// In both directions: BGP, BFD, the store, the API server, the kubelet and the tunnel.
+const BOTH: [(u8, u16); 7] =
+    [(TCP, 179), (UDP, 3784), (TCP, 2379), (TCP, 2380), (TCP, 6443), (TCP, 10250), (UDP, 8472)];
 /// SSH, and the clients of DHCP and DHCPv6.
 const INGRESS: [(u8, u16); 3] = [(TCP, 22), (UDP, 68), (UDP, 546)];
 /// DNS, and the servers of DHCP and DHCPv6.
