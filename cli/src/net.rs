@@ -130,7 +130,7 @@ enum Noun {
     /// Routes to pods in the node's routing table.
     #[command(subcommand)]
     Route(List),
-    /// BGP sessions, and the load balancer addresses that they announce.
+    /// BGP sessions, their BFD state, and the routes that they announce.
     #[command(subcommand)]
     Bgp(List),
     /// WireGuard peers: the state of the traffic to each node, and its last handshake.

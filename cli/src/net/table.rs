@@ -277,11 +277,11 @@ pub(super) fn sessions(rows: &[v1::BgpSession]) -> Text {
     let row = |one: &v1::BgpSession| {
         let numbers =
             [one.asn.to_string(), one.state.clone(), format!("{}s", one.for_s), one.announced.len().to_string()];
-        let (names, texts) =
-            ([one.peer.clone(), one.address.clone()], [&one.error, &one.announced.join(",")].map(|text| or_dash(text)));
-        [&names[..], &numbers, &texts].concat()
+        let error = if one.error.is_empty() { &one.bfd_error } else { &one.error };
+        let texts = [&one.bfd_state, error, &one.announced.join(",")].map(|text| or_dash(text));
+        [&[one.peer.clone(), one.address.clone()][..], &numbers, &texts].concat()
     };
-    table(&["PEER", "ADDRESS", "AS", "STATE", "FOR", "ROUTES", "ERROR", "+ANNOUNCED"], rows.iter().map(row))
+    table(&["PEER", "ADDRESS", "AS", "STATE", "FOR", "ROUTES", "BFD", "ERROR", "+ANNOUNCED"], rows.iter().map(row))
 }
 
 pub(super) fn entries(rows: &[v1::Entry]) -> Text {

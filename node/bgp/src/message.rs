@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use bytes::{Buf as _, BytesMut};
+use ipnet::IpNet;
 use netgauze_bgp_pkt::BgpMessage;
 use netgauze_bgp_pkt::capabilities::{
     BgpCapability, FourOctetAsCapability, GracefulRestartAddressFamily, GracefulRestartCapability,
@@ -116,9 +117,9 @@ pub(crate) fn agree(
     Ok(Agreement { hold_time_s: theirs.hold_time().min(settings.hold_time_s), next_hops, has_four_octets })
 }
 
-/// The updates that announce addresses with a next hop. Those of another family are left out.
-pub(crate) fn announce(settings: &Settings, agreed: &Agreement, hop: IpAddr, addresses: &[IpAddr]) -> Vec<BgpMessage> {
-    let update = |chunk: &[IpAddr]| {
+/// The updates that announce prefixes with a next hop. Those of another family are left out.
+pub(crate) fn announce(settings: &Settings, agreed: &Agreement, hop: IpAddr, prefixes: &[IpNet]) -> Vec<BgpMessage> {
+    let update = |chunk: &[IpNet]| {
         let (next_hop, reach, routes) = match hop {
             IpAddr::V4(hop) => (Some(Value::NextHop(NextHop::new(hop))), None, routes_v4(chunk)),
             IpAddr::V6(next_hop_global) => {
@@ -137,12 +138,12 @@ pub(crate) fn announce(settings: &Settings, agreed: &Agreement, hop: IpAddr, add
         let values = values.into_iter().flatten().chain(communities(&settings.communities));
         BgpMessage::Update(BgpUpdateMessage::new([], values.map(attribute).collect::<Vec<_>>(), routes))
     };
-    of_family(hop, addresses).chunks(ROUTES_MAX).map(update).collect()
+    of_family(hop, prefixes).chunks(ROUTES_MAX).map(update).collect()
 }
 
-/// The updates that withdraw the addresses of a next hop's family.
-pub(crate) fn withdraw(hop: IpAddr, addresses: &[IpAddr]) -> Vec<BgpMessage> {
-    of_family(hop, addresses).chunks(ROUTES_MAX).map(|chunk| withdrawal(hop, chunk)).collect()
+/// The updates that withdraw the prefixes of a next hop's family.
+pub(crate) fn withdraw(hop: IpAddr, prefixes: &[IpNet]) -> Vec<BgpMessage> {
+    of_family(hop, prefixes).chunks(ROUTES_MAX).map(|chunk| withdrawal(hop, chunk)).collect()
 }
 
 /// The End-of-RIB marker for a next hop's family (RFC 4724, 2).
@@ -150,29 +151,29 @@ pub(crate) fn end_of_rib(hop: IpAddr) -> BgpMessage {
     withdrawal(hop, &[])
 }
 
-fn withdrawal(hop: IpAddr, addresses: &[IpAddr]) -> BgpMessage {
-    let unreach = || attribute(Value::MpUnreach(MpUnreach::Ipv6Unicast { nlri: routes_v6(addresses) }));
-    BgpMessage::Update(BgpUpdateMessage::new(routes_v4(addresses), Vec::from_iter(hop.is_ipv6().then(unreach)), []))
+fn withdrawal(hop: IpAddr, prefixes: &[IpNet]) -> BgpMessage {
+    let unreach = || attribute(Value::MpUnreach(MpUnreach::Ipv6Unicast { nlri: routes_v6(prefixes) }));
+    BgpMessage::Update(BgpUpdateMessage::new(routes_v4(prefixes), Vec::from_iter(hop.is_ipv6().then(unreach)), []))
 }
 
-fn of_family(hop: IpAddr, addresses: &[IpAddr]) -> Vec<IpAddr> {
-    addresses.iter().copied().filter(|address| address.is_ipv4() == hop.is_ipv4()).collect()
+fn of_family(hop: IpAddr, prefixes: &[IpNet]) -> Vec<IpNet> {
+    prefixes.iter().copied().filter(|prefix| prefix.addr().is_ipv4() == hop.is_ipv4()).collect()
 }
 
-fn routes_v4(addresses: &[IpAddr]) -> Box<[Ipv4UnicastAddress]> {
-    let route = |address: &IpAddr| match address {
-        IpAddr::V4(address) => Ipv4Unicast::from_net((*address).into()).ok(),
-        IpAddr::V6(_) => None,
+fn routes_v4(prefixes: &[IpNet]) -> Box<[Ipv4UnicastAddress]> {
+    let route = |prefix: &IpNet| match prefix {
+        IpNet::V4(prefix) => Ipv4Unicast::from_net(*prefix).ok(),
+        IpNet::V6(_) => None,
     };
-    addresses.iter().filter_map(route).map(Ipv4UnicastAddress::new_no_path_id).collect()
+    prefixes.iter().filter_map(route).map(Ipv4UnicastAddress::new_no_path_id).collect()
 }
 
-fn routes_v6(addresses: &[IpAddr]) -> Box<[Ipv6UnicastAddress]> {
-    let route = |address: &IpAddr| match address {
-        IpAddr::V6(address) => Ipv6Unicast::from_net((*address).into()).ok(),
-        IpAddr::V4(_) => None,
+fn routes_v6(prefixes: &[IpNet]) -> Box<[Ipv6UnicastAddress]> {
+    let route = |prefix: &IpNet| match prefix {
+        IpNet::V6(prefix) => Ipv6Unicast::from_net(*prefix).ok(),
+        IpNet::V4(_) => None,
     };
-    addresses.iter().filter_map(route).map(|route| Ipv6UnicastAddress::new(None, route)).collect()
+    prefixes.iter().filter_map(route).map(|route| Ipv6UnicastAddress::new(None, route)).collect()
 }
 
 /// Within an autonomous system, the path is empty.
@@ -242,10 +243,10 @@ mod tests {
 
     #[test]
     fn many_routes_take_several_messages() {
-        let addresses: Vec<IpAddr> =
-            (0..1000).map(|host| Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, host).into()).collect();
+        let prefixes: Vec<IpNet> =
+            (0..1000).map(|host| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, host]).into()).collect();
         let agreed = Agreement { hold_time_s: 9, next_hops: Vec::new(), has_four_octets: true };
-        let messages = announce(&settings(1, 2), &agreed, addresses[0], &addresses);
+        let messages = announce(&settings(1, 2), &agreed, prefixes[0].addr(), &prefixes);
         assert_eq!(messages.len(), 7);
         for message in messages {
             let mut bytes = BytesMut::new();

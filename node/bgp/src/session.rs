@@ -6,11 +6,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures::{SinkExt as _, StreamExt as _};
+use ipnet::IpNet;
 use netgauze_bgp_pkt::BgpMessage;
 use netgauze_bgp_pkt::codec::{BgpCodec, BgpCodecDecoderError};
 use netgauze_bgp_pkt::notification::{
     BgpNotificationMessage as Notification, CeaseError, FiniteStateMachineError, HoldTimerExpiredError,
 };
+use netgauze_bgp_pkt::wire::deserializer::BgpMessageParsingError::BgpNotificationMessageParsingError;
 use skep_clock::InstantExt as _;
 use skep_supervisor::catch_future;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -54,8 +56,8 @@ pub struct Status {
     pub state: State,
     /// When the session last entered or left the established state.
     pub since: Instant,
-    /// The addresses announced to the router.
-    pub announced: BTreeSet<IpAddr>,
+    /// The prefixes announced to the router.
+    pub announced: BTreeSet<IpNet>,
     /// Why the last attempt failed. Empty while the session is established.
     pub error: String,
 }
@@ -70,13 +72,13 @@ pub struct Session {
 }
 
 impl Session {
-    /// Starts announcing the addresses. Must be called inside a Tokio runtime.
+    /// Starts announcing the prefixes. Must be called inside a Tokio runtime.
     #[must_use]
-    pub fn start(settings: Settings, addresses: watch::Receiver<BTreeSet<IpAddr>>) -> Self {
+    pub fn start(settings: Settings, prefixes: watch::Receiver<BTreeSet<IpNet>>) -> Self {
         let first =
             Status { state: State::Idle, since: Instant::now(), announced: BTreeSet::new(), error: String::new() };
         let ((reports, status), cease) = (watch::channel(first), CancellationToken::new());
-        let speaker = Speaker { settings, addresses, status: reports, is_restarting: true };
+        let speaker = Speaker { settings, prefixes, status: reports, is_restarting: true };
         Self { status, task: tokio::spawn(speaker.run(cease.clone())), cease }
     }
 
@@ -144,6 +146,10 @@ impl Connection {
         match next.ok_or("the router has closed the connection")? {
             Ok(BgpMessage::Notification(notice)) => Err(format!("the router sent NOTIFICATION {notice:?}").into()),
             Ok(message) => Ok(message),
+            // The parser does not know all subcodes, such as BIRD's Cease 0 after a BFD failure.
+            Err(BgpCodecDecoderError::BgpMessageParsingError(BgpNotificationMessageParsingError(error))) => {
+                Err(format!("the router sent NOTIFICATION ({error})").into())
+            }
             Err(BgpCodecDecoderError::BgpMessageParsingError(error)) => {
                 Err(End { why: format!("invalid message: {error}"), notice: Some(error.into()) })
             }
@@ -159,7 +165,7 @@ fn unexpected() -> End {
 
 struct Speaker {
     settings: Settings,
-    addresses: watch::Receiver<BTreeSet<IpAddr>>,
+    prefixes: watch::Receiver<BTreeSet<IpNet>>,
     status: watch::Sender<Status>,
     /// No session was established yet, so the router may have the routes of an earlier process.
     is_restarting: bool,
@@ -235,7 +241,7 @@ impl Speaker {
             connection.send(messages, Instant::now().plus(hold)).await?;
             messages = tokio::select! {
                 _ = keepalives.tick() => vec![BgpMessage::KeepAlive],
-                Ok(()) = self.addresses.changed() => self.updates(&agreed, false),
+                Ok(()) = self.prefixes.changed() => self.updates(&agreed, false),
                 message = connection.receive(heard.plus(hold)) => {
                     heard = Instant::now();
                     match message? {
@@ -248,13 +254,13 @@ impl Speaker {
         }
     }
 
-    /// The updates that sync the router with the current addresses. `repeats` resends all routes.
+    /// The updates that sync the router with the current prefixes. `repeats` resends all routes.
     fn updates(&mut self, agreed: &Agreement, repeats: bool) -> Vec<BgpMessage> {
-        let mut wanted = self.addresses.borrow_and_update().clone();
-        wanted.retain(|address| agreed.next_hops.iter().any(|hop| hop.is_ipv4() == address.is_ipv4()));
+        let mut wanted = self.prefixes.borrow_and_update().clone();
+        wanted.retain(|prefix| agreed.next_hops.iter().any(|hop| hop.is_ipv4() == prefix.addr().is_ipv4()));
         let held = self.status.borrow().announced.clone();
-        let new: Vec<IpAddr> = wanted.iter().copied().filter(|address| repeats || !held.contains(address)).collect();
-        let gone: Vec<IpAddr> = held.difference(&wanted).copied().collect();
+        let new: Vec<IpNet> = wanted.iter().copied().filter(|prefix| repeats || !held.contains(prefix)).collect();
+        let gone: Vec<IpNet> = held.difference(&wanted).copied().collect();
         self.status.send_modify(|status| status.announced = wanted);
         let of_family = |hop: &IpAddr| {
             [message::withdraw(*hop, &gone), message::announce(&self.settings, agreed, *hop, &new)].concat()

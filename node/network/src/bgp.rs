@@ -1,4 +1,4 @@
-//! Keeps a BGP session with each `BGPPeer` that selects this node.
+//! Keeps a BGP session with each `BGPPeer` that selects this node, and BFD where it is enabled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures::future::join_all;
+use ipnet::IpNet;
 use kube::ResourceExt as _;
 use serde::Deserialize;
-use skep_bgp::{Session, Settings, Status};
+use skep_bgp::{BfdSession, BfdState, BfdStatus, BfdTimers, Session, Settings, State, Status};
 use skep_observe::v1;
+use skep_telemetry::{Component, Sample, labels, write_metric};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -39,6 +41,17 @@ struct Spec {
     #[serde(default)]
     communities: Vec<String>,
     password_file: Option<String>,
+    #[serde(default, rename = "announcePodCIDRs")]
+    announce_pod_cidrs: bool,
+    bfd: Option<BfdSpec>,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct BfdSpec {
+    transmit_interval_milliseconds: u32,
+    receive_interval_milliseconds: u32,
+    detect_multiplier: u8,
 }
 
 impl Kind for Spec {
@@ -46,31 +59,93 @@ impl Kind for Spec {
     const PLURAL: &str = "bgppeers";
 }
 
-/// A peer with its session's status, or with the reason why it has no session.
-type Shown = (Arc<BgpPeer>, Result<watch::Receiver<Status>, String>);
+/// A peer with the status of its sessions.
+struct Shown {
+    peer: Arc<BgpPeer>,
+    /// An error is the reason why the peer has no session.
+    bgp: Result<watch::Receiver<Status>, String>,
+    bfd: Option<watch::Receiver<BfdStatus>>,
+}
 
-/// The peers that select this node, for `skep net bgp`.
+/// The peers that select this node, for `skep net bgp` and the metrics.
 #[derive(Default)]
 pub(crate) struct Peers(Mutex<Vec<Shown>>);
 
 impl skep_observe::Bgp for Peers {
     fn sessions(&self) -> Vec<v1::BgpSession> {
-        let row = |(peer, status): &Shown| {
-            let status = status.as_ref().map(|status| status.borrow().clone());
-            let held = status.as_ref().ok();
+        let row = |Shown { peer, bgp, bfd }: &Shown| {
+            let status = bgp.as_ref().map(|status| status.borrow().clone());
+            let (held, bfd) = (status.as_ref().ok(), bfd.as_ref().map(|status| status.borrow().clone()));
+            let text = |prefix: &IpNet| {
+                if prefix.prefix_len() == prefix.max_prefix_len() {
+                    prefix.addr().to_string()
+                } else {
+                    prefix.to_string()
+                }
+            };
             v1::BgpSession {
                 peer: peer.name_any(),
                 address: peer.spec().address.clone(),
                 asn: peer.spec().peer_asn,
                 state: held.map_or_else(|| "Idle".to_owned(), |status| format!("{:?}", status.state)),
                 for_s: held.map_or(0, |status| status.since.elapsed().as_secs()),
-                announced: held.iter().flat_map(|status| &status.announced).map(ToString::to_string).collect(),
+                announced: held.iter().flat_map(|status| &status.announced).map(text).collect(),
                 error: status.map_or_else(Clone::clone, |status| status.error),
+                bfd_state: bfd.as_ref().map(|status| format!("{:?}", status.state)).unwrap_or_default(),
+                bfd_error: bfd.map(|status| status.error).unwrap_or_default(),
             }
         };
         self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().map(row).collect()
     }
 }
+
+impl Peers {
+    pub(crate) fn register_metrics(self: &Arc<Self>) {
+        let peers = Arc::downgrade(self);
+        Component::Node.registry().add_source(move |text| {
+            let Some(peers) = peers.upgrade() else { return };
+            let shown = peers.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut write = |name, kind, help, of: fn(&Shown) -> Option<u64>| {
+                let sample =
+                    |one: &Shown| Some(Sample::new(labels([("peer", &*one.peer.name_any())]), of(one)? as f64));
+                write_metric(text, name, kind, help, shown.iter().filter_map(sample));
+            };
+            write("skep_bgp_session_up", "gauge", "1 while the BGP session is established", |one| {
+                Some(one.bgp.as_ref().is_ok_and(|status| status.borrow().state == State::Established).into())
+            });
+            write("skep_bfd_session_up", "gauge", "1 while the BFD session is up", |one| {
+                Some((one.bfd.as_ref()?.borrow().state == BfdState::Up).into())
+            });
+            write("skep_bfd_session_downs_total", "counter", "How often the BFD session went down", |one| {
+                Some(one.bfd.as_ref()?.borrow().downs)
+            });
+        });
+    }
+}
+
+/// The running sessions.
+#[derive(Default)]
+struct Sessions {
+    /// By the peer's name.
+    bgp: BTreeMap<String, Speaker>,
+    /// By the router's address, since a router has only one BFD session with a node.
+    bfd: BTreeMap<IpAddr, BfdSession>,
+}
+
+struct Speaker {
+    settings: Settings,
+    prefixes: watch::Sender<BTreeSet<IpNet>>,
+    session: Session,
+}
+
+/// The desired sessions with a peer.
+struct Plan {
+    settings: Settings,
+    prefixes: BTreeSet<IpNet>,
+    bfd: Option<BfdTimers>,
+}
+
+type Planned = Vec<(Arc<BgpPeer>, Result<Plan>)>;
 
 /// Runs until `stop`. Routers are then notified, unless the pods keep running without the daemon.
 pub(crate) async fn run(
@@ -80,8 +155,7 @@ pub(crate) async fn run(
     shown: Arc<Peers>,
     stop: CancellationToken,
 ) {
-    let (mut peers, mut sessions) = (Objects::<Spec>::watch(&client), BTreeMap::new());
-    let announced = watch::Sender::new(BTreeSet::new());
+    let (mut peers, mut sessions) = (Objects::<Spec>::watch(&client), Sessions::default());
     loop {
         let has_peers = peers.iter().next().is_some();
         tokio::select! {
@@ -91,15 +165,29 @@ pub(crate) async fn run(
             () = peers.changed() => {}
         }
         let Some((labels, addresses)) = routed.borrow().clone() else { continue };
-        announced.send_if_modified(|held| std::mem::replace(held, addresses) != *held);
         let selected = peers.iter().filter(|peer| peer.selects(&labels));
-        let planned = selected.map(|peer| (Arc::clone(peer), settings(peer.spec(), &options))).collect();
-        let statuses = apply(&mut sessions, planned, &announced).await;
+        let planned = selected.map(|peer| (Arc::clone(peer), plan(peer.spec(), &options, &addresses))).collect();
+        let statuses = sessions.apply(planned).await;
         *shown.0.lock().unwrap_or_else(PoisonError::into_inner) = statuses;
     }
     if options.teardown {
-        join_all(sessions.into_values().map(|(_, session)| session.cease())).await;
+        sessions.apply(Vec::new()).await;
+    } else {
+        sessions.release().await;
     }
+}
+
+fn plan(spec: &Spec, options: &Options, addresses: &BTreeSet<IpAddr>) -> Result<Plan> {
+    let pod_cidrs = options.pod_cidrs.iter().filter(|_| spec.announce_pod_cidrs).map(IpNet::trunc);
+    Ok(Plan {
+        settings: settings(spec, options)?,
+        prefixes: addresses.iter().copied().map(IpNet::from).chain(pod_cidrs).collect(),
+        bfd: spec.bfd.map(|bfd| BfdTimers {
+            transmit_ms: bfd.transmit_interval_milliseconds,
+            receive_ms: bfd.receive_interval_milliseconds,
+            multiplier: bfd.detect_multiplier,
+        }),
+    })
 }
 
 fn settings(spec: &Spec, options: &Options) -> Result<Settings> {
@@ -124,25 +212,60 @@ fn settings(spec: &Spec, options: &Options) -> Result<Settings> {
     })
 }
 
-/// Ends the sessions whose settings are not the planned ones, and starts those that are missing.
-async fn apply(
-    sessions: &mut BTreeMap<String, (Settings, Session)>,
-    planned: Vec<(Arc<BgpPeer>, Result<Settings>)>,
-    announced: &watch::Sender<BTreeSet<IpAddr>>,
-) -> Vec<Shown> {
-    let is_planned = |name: &String, held: &Settings| {
-        planned
-            .iter()
-            .any(|(peer, settings)| peer.name_any() == *name && settings.as_ref().is_ok_and(|new| new == held))
-    };
-    let ended: Vec<_> = sessions.extract_if(.., |name, (held, _)| !is_planned(name, held)).collect();
-    join_all(ended.into_iter().map(|(_, (_, session))| session.cease())).await;
-    let start = |(peer, settings): (Arc<BgpPeer>, Result<Settings>)| {
-        let status = settings.map_err(|error| format!("{error:#}")).map(|settings| {
-            let start = || (settings.clone(), Session::start(settings, announced.subscribe()));
-            sessions.entry(peer.name_any()).or_insert_with(start).1.status()
+impl Sessions {
+    /// Ends the sessions whose settings differ from the plan, and starts those that are missing.
+    async fn apply(&mut self, planned: Planned) -> Vec<Shown> {
+        let is_planned = |name: &String, held: &Settings| {
+            planned
+                .iter()
+                .any(|(peer, plan)| peer.name_any() == *name && plan.as_ref().is_ok_and(|new| new.settings == *held))
+        };
+        let ended: Vec<_> = self.bgp.extract_if(.., |name, held| !is_planned(name, &held.settings)).collect();
+        join_all(ended.into_iter().map(|(_, held)| held.session.cease())).await;
+        self.apply_bfd(&planned).await;
+        let show = |(peer, plan): (Arc<BgpPeer>, Result<Plan>)| {
+            let with_bfd = plan.as_ref().ok().filter(|plan| plan.bfd.is_some());
+            let bfd = with_bfd.and_then(|plan| self.bfd.get(&plan.settings.peer.ip())).map(BfdSession::status);
+            let bgp = plan.map(|plan| self.ensure_bgp(peer.name_any(), plan)).map_err(|error| format!("{error:#}"));
+            Shown { peer, bgp, bfd }
+        };
+        planned.into_iter().map(show).collect()
+    }
+
+    fn ensure_bgp(&mut self, name: String, Plan { settings, prefixes, .. }: Plan) -> watch::Receiver<Status> {
+        let speaker = self.bgp.entry(name).or_insert_with(|| {
+            let (prefixes, announced) = watch::channel(prefixes.clone());
+            Speaker { session: Session::start(settings.clone(), announced), settings, prefixes }
         });
-        (peer, status)
-    };
-    planned.into_iter().map(start).collect()
+        speaker.prefixes.send_if_modified(|held| std::mem::replace(held, prefixes) != *held);
+        speaker.session.status()
+    }
+
+    /// Of several peers with one address, the first by name sets the timers.
+    async fn apply_bfd(&mut self, planned: &Planned) {
+        let plans = planned.iter().rev().filter_map(|(_, plan)| plan.as_ref().ok());
+        let wanted: BTreeMap<_, _> = plans.filter_map(|plan| Some((plan.settings.peer.ip(), plan.bfd?))).collect();
+        let ended: Vec<_> = self.bfd.extract_if(.., |address, _| !wanted.contains_key(address)).collect();
+        join_all(ended.into_iter().map(|(_, session)| session.disable())).await;
+        for (address, timers) in wanted {
+            if let Some(session) = self.bfd.get(&address) {
+                session.set_timers(timers);
+                continue;
+            }
+            match BfdSession::start(address, timers) {
+                Ok(session) => drop(self.bfd.insert(address, session)),
+                Err(error) => tracing::warn!(peer = %address, %error, "failed to start BFD; retrying"),
+            }
+        }
+    }
+
+    /// Leaves the routes to the next daemon: BFD pauses for as long as graceful restart keeps them.
+    /// AdminDown would not do, because older routers treat it as a failure.
+    async fn release(self) {
+        let pause = |(address, session): (IpAddr, BfdSession)| {
+            let settings = self.bgp.values().map(|speaker| &speaker.settings).filter(|one| one.peer.ip() == address);
+            session.pause(Duration::from_secs(settings.map(|one| one.restart_time_s).max().unwrap_or(0).into()))
+        };
+        join_all(self.bfd.into_iter().map(pause)).await;
+    }
 }

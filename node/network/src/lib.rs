@@ -14,8 +14,8 @@
 //! Tasks: the loop for external interfaces, the removal of stale sockets, outlier detection, the
 //! service loop with a listener for each health check node port, the health checks of the proxy,
 //! the policy loop, the routing loop, the loop for announcements with its election, the loop for
-//! BGP with a task for each session, the garbage collection of flows, the loop for the DNS server,
-//! the socket's server, and the writer of Events.
+//! BGP with a task for each session and a thread for each BFD session, the garbage collection of
+//! flows, the loop for the DNS server, the socket's server, and the writer of Events.
 //!
 //! Channels: each loop reads the replica of the network stream in [`Watches`]. Those for Services,
 //! policy and routing mark the revisions that they have written. Notices reach the writer of

@@ -76,6 +76,7 @@ impl NodeNetwork {
         self.links = Some(Arc::clone(&uplinks));
         let tables = Arc::new(ServiceTables::new(Arc::clone(&datapath)));
         metrics::register(self.options.pin_dir(), Arc::downgrade(&tables));
+        self.peers.register_metrics();
         self.tables = Some(Arc::clone(&tables));
         let (server, failsafe) = (dns_server_pod(&self.options.dns_addresses), self.options.failsafe_ports.clone());
         let policy_tables = Arc::new(PolicyTables::open(Arc::clone(&datapath), server, failsafe)?);

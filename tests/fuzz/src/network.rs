@@ -128,7 +128,8 @@ pub fn bgp(input: &[u8]) {
         if let BgpMessage::Open(open) = message
             && let Ok(agreed) = bgp::agree(&settings(), HOPS.to_vec(), &open)
         {
-            for update in agreed.next_hops.iter().flat_map(|hop| bgp::announce(&settings(), &agreed, *hop, &HOPS)) {
+            let routes = HOPS.map(Into::into);
+            for update in agreed.next_hops.iter().flat_map(|hop| bgp::announce(&settings(), &agreed, *hop, &routes)) {
                 BgpCodec::default().encode(update, &mut BytesMut::new()).expect("our updates encode");
             }
         }

@@ -229,7 +229,7 @@ impl<'a> Exam<'a> {
             if self.datapath.routes.iter().all(|route| route.prefix != peer.prefix) {
                 Diagnosis::new(
                     format!("no route to the pods of {node}: {address} is not on this node's layer 2 network"),
-                    USE_VXLAN,
+                    format!("have the nodes announce their pod CIDRs to the routers by BGP, or {USE_VXLAN}"),
                 )
             } else if !is_up() {
                 Diagnosis::new(
