@@ -132,6 +132,7 @@ fn start(name: &str, up: &Up) -> Result<()> {
         server_args: up.server_args.clone(),
         node_args,
         disk_mib: None,
+        racks: false,
     };
     let fleet = Fleet::start(name, &cluster::artifacts(Profile::Dev)?, options)?;
     say(&format!(

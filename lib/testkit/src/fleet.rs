@@ -21,7 +21,7 @@ use nix::sys::signal::Signal;
 use crate::cluster::{self, Artifacts, kubeconfig, read, state_dir};
 use crate::{Disk, Netns, Process, wait_until};
 
-use self::record::{BackgroundProcess, Record, netns_name};
+use self::record::{BackgroundProcess, Record, netns_name, rack_netns_name};
 pub use self::record::{Family, Options, SERVER};
 use self::switch::Switch;
 
@@ -126,7 +126,7 @@ impl Fleet {
         found.cloned().with_context(|| format!("there is no node {node}: there are {}", nodes.join(", ")))
     }
 
-    /// A node's address on the bridge. Prefers IPv4.
+    /// A node's address. Prefers IPv4.
     ///
     /// # Errors
     /// There is no such node.
@@ -223,6 +223,12 @@ impl Fleet {
     #[must_use]
     pub fn router(&self) -> Netns {
         self.switch().into_outside()
+    }
+
+    /// The router of a node's rack, in a cluster with [`Options::racks`].
+    #[must_use]
+    pub fn rack_router(&self, node: &str) -> Netns {
+        Netns::existing(&rack_netns_name(node))
     }
 
     /// The log of a node's daemon.
@@ -562,7 +568,9 @@ pub fn remove(name: &str, skep: &Path) -> Result<()> {
     if record.options.disk_mib.is_some() {
         record.daemons().iter().try_for_each(|daemon| Disk::existing(state_dir(name).join(daemon)).unmount())?;
     }
-    record.hosts().iter().try_for_each(|host| Netns::remove_stale(&netns_name(host)))?;
+    for host in record.hosts() {
+        [netns_name(&host), rack_netns_name(&host)].iter().try_for_each(|name| Netns::remove_stale(name))?;
+    }
     Switch::new(name).remove()?;
     fs::remove_dir_all(state_dir(name)).with_context(|| format!("remove {}", state_dir(name).display()))
 }

@@ -71,6 +71,10 @@ pub struct Options {
     pub node_args: Vec<String>,
     /// If set, each daemon's state directory is a file system of its own with this many MiB.
     pub disk_mib: Option<u32>,
+    /// Whether each host is in a rack of its own. Host N then has 198.18.N.1 and fd00:18:N::1, and
+    /// its router has the address that ends in 254. The routers are on the bridge, and have routes
+    /// to all hosts but to no pods.
+    pub racks: bool,
 }
 
 impl Default for Options {
@@ -84,6 +88,7 @@ impl Default for Options {
             server_args: Vec::new(),
             node_args: Vec::new(),
             disk_mib: None,
+            racks: false,
         }
     }
 }
@@ -154,21 +159,29 @@ impl Record {
 
     /// A node's addresses, separated by a comma.
     pub(super) fn addresses(&self, number: u8) -> String {
-        self.options.family.join(Self::address_v4(number), Self::address_v6(number))
+        let (v4, v6) = self.host_addresses(number);
+        self.options.family.join(v4, v6)
     }
 
     /// A node's primary address.
     pub(super) fn address(&self, number: u8) -> IpAddr {
-        if self.options.family.has_v4() { Self::address_v4(number).into() } else { Self::address_v6(number).into() }
+        let (v4, v6) = self.host_addresses(number);
+        if self.options.family.has_v4() { v4.into() } else { v6.into() }
     }
 
-    pub(super) fn address_v6(number: u8) -> Ipv6Addr {
-        Ipv6Addr::new(0xfd00, 0x18, 0, 0, 0, 0, 0, number.into())
+    fn host_addresses(&self, number: u8) -> (Ipv4Addr, Ipv6Addr) {
+        if self.options.racks { subnet_addresses(number, 1) } else { subnet_addresses(0, number) }
     }
+}
 
-    pub(super) fn address_v4(number: u8) -> Ipv4Addr {
-        Ipv4Addr::new(198, 18, 0, number)
-    }
+/// The addresses of a host in a subnet. Subnet 0 is the bridge.
+pub(super) fn subnet_addresses(subnet: u8, host: u8) -> (Ipv4Addr, Ipv6Addr) {
+    (Ipv4Addr::new(198, 18, subnet, host), Ipv6Addr::new(0xfd00, 0x18, subnet.into(), 0, 0, 0, 0, host.into()))
+}
+
+/// The network namespace of the router of a host's rack.
+pub(super) fn rack_netns_name(host: &str) -> String {
+    format!("skep-{host}-rack")
 }
 
 /// The network namespace of a node.

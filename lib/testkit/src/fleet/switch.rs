@@ -1,20 +1,21 @@
 //! The network that connects the nodes: a bridge in its own namespace, with one port for each node
 //! and one for a host outside the cluster.
 
-use std::net::Ipv4Addr;
-
 use anyhow::{Context, Result, ensure};
 
-use super::record::{Family, Record, netns_name};
+use super::record::{Family, Record, netns_name, rack_netns_name, subnet_addresses};
 use crate::Netns;
 
 /// The name of a node's interface on this network.
 pub(super) const LINK: &str = "eth0";
 const BRIDGE: &str = "br0";
 const OUTSIDE_PORT: &str = "out0";
-/// The host outside the cluster, which is the default gateway of all nodes.
-const OUTSIDE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 254);
-const OUTSIDE_V6: &str = "fd00:18::fe";
+/// The interface of a rack's router that leads to its host.
+const RACK_LINK: &str = "rack0";
+/// The host number of each subnet's default gateway. On the bridge, that is the host outside the
+/// cluster.
+const GATEWAY: u8 = 254;
+const FORWARDING: [&str; 2] = ["/proc/sys/net/ipv4/ip_forward", "/proc/sys/net/ipv6/conf/all/forwarding"];
 /// The nftables table on the bridge that blocks traffic between nodes.
 const TABLE: &str = "add table bridge skep; add chain bridge skep cuts { type filter hook forward priority 0; }";
 
@@ -39,32 +40,36 @@ impl Switch {
         Netns::make(self.outside.name())?;
         self.netns.ip(&["link", "add", BRIDGE, "type", "bridge"])?;
         self.netns.ip(&["link", "set", BRIDGE, "up"])?;
-        self.plug(&self.outside, OUTSIDE_PORT, OUTSIDE, OUTSIDE_V6, record.options.family)?;
-        for (node, number) in record.hosts().iter().zip(1..) {
-            Netns::make(&netns_name(node))?;
-            let netns = Netns::existing(&netns_name(node));
-            let v6 = Record::address_v6(number).to_string();
-            self.plug(&netns, &port(number), Record::address_v4(number), &v6, record.options.family)?;
-            if record.options.family.has_v4() {
-                netns.ip(&["route", "add", "default", "via", &OUTSIDE.to_string()])?;
+        let (family, hosts) = (record.options.family, record.hosts());
+        self.plug(&self.outside, OUTSIDE_PORT)?;
+        configure(&self.outside, LINK, (0, GATEWAY), family)?;
+        for (name, number) in hosts.iter().zip(1..) {
+            Netns::make(&netns_name(name))?;
+            let host = Netns::existing(&netns_name(name));
+            if !record.options.racks {
+                self.plug(&host, &port(number))?;
+                configure(&host, LINK, (0, number), family)?;
+                route(&host, None, (0, GATEWAY), family)?;
+                continue;
             }
-            if record.options.family.has_v6() {
-                netns.ip(&["-6", "route", "add", "default", "via", OUTSIDE_V6])?;
-            }
+            Netns::make(&rack_netns_name(name))?;
+            let router = Netns::existing(&rack_netns_name(name));
+            router.enter(|| FORWARDING.iter().try_for_each(|path| std::fs::write(path, "1")))??;
+            self.plug(&router, &port(number))?;
+            configure(&router, LINK, (0, number), family)?;
+            let mut others = (1..).take(hosts.len()).filter(|other| *other != number);
+            others.try_for_each(|other| route(&router, Some(other), (0, other), family))?;
+            host.ip(&["link", "add", LINK, "type", "veth", "peer", "name", RACK_LINK, "netns", router.name()])?;
+            configure(&router, RACK_LINK, (number, GATEWAY), family)?;
+            configure(&host, LINK, (number, 1), family)?;
+            route(&host, None, (number, GATEWAY), family)?;
         }
         self.nft(TABLE)
     }
 
-    fn plug(&self, host: &Netns, port: &str, v4: Ipv4Addr, v6: &str, family: Family) -> Result<()> {
+    fn plug(&self, host: &Netns, port: &str) -> Result<()> {
         host.ip(&["link", "add", LINK, "type", "veth", "peer", "name", port, "netns", self.netns.name()])?;
-        self.netns.ip(&["link", "set", port, "master", BRIDGE, "up"])?;
-        if family.has_v4() {
-            host.ip(&["addr", "add", &format!("{v4}/24"), "dev", LINK])?;
-        }
-        if family.has_v6() {
-            host.ip(&["addr", "add", &format!("{v6}/64"), "dev", LINK, "nodad"])?;
-        }
-        host.ip(&["link", "set", LINK, "up"])
+        self.netns.ip(&["link", "set", port, "master", BRIDGE, "up"])
     }
 
     pub(super) fn cut(&self, a: u8, b: u8) -> Result<()> {
@@ -98,4 +103,29 @@ impl Switch {
 
 fn port(number: u8) -> String {
     format!("node{number}")
+}
+
+/// Gives an interface its addresses, and sets it up.
+fn configure(netns: &Netns, link: &str, (subnet, host): (u8, u8), family: Family) -> Result<()> {
+    let (v4, v6) = subnet_addresses(subnet, host);
+    if family.has_v4() {
+        netns.ip(&["addr", "add", &format!("{v4}/24"), "dev", link])?;
+    }
+    if family.has_v6() {
+        netns.ip(&["addr", "add", &format!("{v6}/64"), "dev", link, "nodad"])?;
+    }
+    netns.ip(&["link", "set", link, "up"])
+}
+
+/// Adds the routes to a subnet, or the default routes.
+fn route(netns: &Netns, to: Option<u8>, (subnet, gateway): (u8, u8), family: Family) -> Result<()> {
+    let (to, via) = (to.map(|to| subnet_addresses(to, 0)), subnet_addresses(subnet, gateway));
+    let (v4, v6) = to.map(|(v4, v6)| (format!("{v4}/24"), format!("{v6}/64"))).unzip();
+    if family.has_v4() {
+        netns.ip(&["route", "add", v4.as_deref().unwrap_or("default"), "via", &via.0.to_string()])?;
+    }
+    if family.has_v6() {
+        netns.ip(&["-6", "route", "add", v6.as_deref().unwrap_or("default"), "via", &via.1.to_string()])?;
+    }
+    Ok(())
 }

@@ -35,6 +35,7 @@ mod operators;
 mod pods;
 mod policy_preview;
 mod proxy;
+mod racks;
 mod rollouts;
 mod room;
 mod rotation;
