@@ -1,5 +1,5 @@
-//! The `skep` command. When invoked as `skep-cni`, it acts as the CNI plugin, and as `skep-dns`,
-//! as the node's DNS server.
+//! The `skep` command. When invoked as `skep-cni`, it acts as the CNI plugin, as `skep-dns` as the
+//! node's DNS server, and as `skep-proxy` as the ingress proxy.
 
 mod admin;
 mod bench;
@@ -7,6 +7,7 @@ mod certificate;
 mod clean;
 mod config;
 mod host;
+mod ingress;
 mod kubectl;
 mod logs;
 mod manual;
@@ -84,6 +85,8 @@ enum Verb {
     Store(store::Args),
     /// Inspect the node's datapath: services, backends, endpoints, maps, programs.
     Net(net::NetArgs),
+    /// Check Ingresses before they are moved to Skep.
+    Ingress(ingress::Args),
     /// Print the logs of many pods, merged by timestamp.
     Logs(logs::Args),
     /// Explain where a pod can run, and why.
@@ -109,6 +112,9 @@ fn main() -> ExitCode {
     }
     if skep_noded::is_dns_server(&called_as) {
         return skep_noded::dns_server_main();
+    }
+    if skep_noded::is_ingress_proxy(&called_as) {
+        return skep_noded::ingress_proxy_main();
     }
     let outcome = config::expand(std::env::args_os().collect()).and_then(|words| run(Args::parse_from(words).verb));
     outcome.unwrap_or_else(|error| {
@@ -137,6 +143,7 @@ fn run(verb: Verb) -> anyhow::Result<ExitCode> {
         Verb::Kubeconfig(args) => certificate::run_kubeconfig(&args),
         Verb::Store(args) => store::run(args),
         Verb::Net(args) => net::run(args),
+        Verb::Ingress(args) => ingress::run(&args),
         Verb::Logs(args) => logs::run(&args),
         Verb::Scheduler(args) => scheduler::run(&args),
         Verb::Bench(_) => bench::run(),

@@ -35,6 +35,7 @@ use self::remote::RemoteNode;
 use self::source::Source;
 
 pub(crate) use self::output::{Format, Printer};
+pub(crate) use self::preview::read as read_objects;
 pub(crate) use self::table::{Text, table};
 
 /// The polling interval of `--watch`.

@@ -163,6 +163,7 @@ impl Args {
         let name = self.name()?;
         let state_dir = self.state_dir.clone().unwrap_or_else(|| default_state_dir(&name));
         let mut options = self.node.options(&name, state_dir, &self.service_cidr)?;
+        options.traces.clone_from(&self.log.tracing_config_file);
         // A load balancer may have another port than the servers.
         let urls = self.servers.iter().filter_map(|server| server.parse::<http::Uri>().ok());
         options.failsafe_ports.extend(urls.map(|url| url.port_u16().unwrap_or(443)));

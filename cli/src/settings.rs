@@ -31,7 +31,7 @@ pub(crate) struct Log {
     /// Path to a TracingConfiguration, as in kube-apiserver, for sending request traces to an
     /// OpenTelemetry collector. The collector is reached from the caller's network namespace.
     #[arg(long, value_name = "FILE")]
-    tracing_config_file: Option<PathBuf>,
+    pub(crate) tracing_config_file: Option<PathBuf>,
 }
 
 impl Log {
@@ -570,6 +570,7 @@ impl Node {
                 otlp: self.flow_export_otlp.clone(),
                 filter: self.flow_export_filter.clone().unwrap_or_default(),
             },
+            traces: None,
             xdp: self.xdp,
             service_translation: self.service_translation,
             netkit: self.netkit,

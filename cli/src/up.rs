@@ -67,6 +67,7 @@ async fn up(args: &Args, outside: TcpSocket) -> Result<()> {
     let state_dir = args.state_dir.clone().unwrap_or_else(|| default_state_dir(&args.name));
     let kubeconfig = args.kubeconfig.clone().unwrap_or_else(|| state_dir.join("admin.kubeconfig"));
     let mut node = args.node.options(&args.name, state_dir.clone(), &args.cluster.service_cidr)?;
+    node.traces.clone_from(&args.log.tracing_config_file);
     crate::pause::provide(&mut node)?;
     let own = *node.node_ips.first().context("the node has no address")?;
     let advertise = SocketAddr::from((own, args.api_port));

@@ -127,6 +127,8 @@ impl Machine {
             && version(Path::new(BINARY))? < FIRST_RELEASE
         {
             skep_noded::stop_dns_server(&node.options.state_dir).context("stop the newer version's DNS server")?;
+            skep_noded::stop_ingress_proxy(&node.options.state_dir)
+                .context("stop the newer version's ingress proxy")?;
         }
         let (began, started) = (Instant::now(), Timestamp::now());
         loop {

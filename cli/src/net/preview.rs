@@ -86,7 +86,7 @@ impl Scope {
 }
 
 /// The objects in a file's documents and lists.
-fn read(file: &Path) -> Result<Vec<Value>> {
+pub(crate) fn read(file: &Path) -> Result<Vec<Value>> {
     let text = if file == Path::new("-") {
         std::io::read_to_string(std::io::stdin())?
     } else {

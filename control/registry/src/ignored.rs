@@ -1,7 +1,10 @@
 //! The fields and well-known annotations that Skep stores but does not act on (ADR 309). A write
 //! that sets one gets a warning. Remove a row when its feature is built.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Map, Value};
+use skep_ingress_annotations::{Annotations, Finding, Verdict};
 
 use crate::field::Path;
 use crate::volume_binding::LOCAL_VOLUME_DRIVER;
@@ -68,11 +71,6 @@ const IGNORED: &[Row] = &[
          service.skep.io/load-balancer-sharing-key"),
     ("services", &[ANNOTATIONS], "service.cilium.io/*",
         "ignored by Skep's network, which reads service.skep.io/forwarding-mode and service.skep.io/lb-algorithm"),
-    ("ingresses.networking.k8s.io", &[ANNOTATIONS],
-        "nginx.ingress.kubernetes.io/*|ingress.kubernetes.io/*|nginx.org/*|nginx.com/*|traefik.ingress.kubernetes.io/*|\
-         haproxy.org/*|haproxy-ingress.github.io/*|alb.ingress.kubernetes.io/*|konghq.com/*|projectcontour.io/*|\
-         ingress.cilium.io/*|kubernetes.io/ingress.allow-http",
-        "ignored by Skep's ingress proxy"),
     ("ingressclasses.networking.k8s.io", &["spec"], "parameters", "ignored by Skep's ingress proxy"),
 
     ("persistentvolumes", &["spec"], IN_TREE, NO_PLUGIN),
@@ -114,6 +112,9 @@ const DEFAULTS: [&str; 6] = ["", "Disabled", "disabled", "HTTP1", "Plaintext", "
 #[must_use]
 pub fn ignored_fields(group: &str, plural: &str, new: &[u8], old: Option<&[u8]>) -> Vec<String> {
     let resource = if group.is_empty() { plural.to_owned() } else { format!("{plural}.{group}") };
+    if resource == "ingresses.networking.k8s.io" {
+        return unserved_annotations(new, old);
+    }
     let template = template_path(&resource);
     let mut rows: Vec<(&str, &Row)> = IGNORED
         .iter()
@@ -142,6 +143,23 @@ pub fn ignored_fields(group: &str, plural: &str, new: &[u8], old: Option<&[u8]>)
         Search { row, found: &mut found }.walk(&steps, None, &new, &old);
     }
     found
+}
+
+/// Warnings for the annotations of an Ingress. One that keeps it from being served is repeated on
+/// every write.
+fn unserved_annotations(new: &[u8], old: Option<&[u8]>) -> Vec<String> {
+    let read = |json: &[u8]| -> BTreeMap<String, String> {
+        let mut object: Value = serde_json::from_slice(json).unwrap_or_default();
+        object
+            .pointer_mut("/metadata/annotations")
+            .and_then(|it| serde_json::from_value(it.take()).ok())
+            .unwrap_or_default()
+    };
+    let (new, old) = (read(new), old.map(read).unwrap_or_default());
+    let mut findings = Annotations::parse(&new).findings;
+    findings.retain(|it| it.verdict == Verdict::Refused || new.get(&it.annotation) != old.get(&it.annotation));
+    findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
+    findings.iter().filter_map(Finding::warning).take(WARNINGS_MAX).collect()
 }
 
 fn template_path(resource: &str) -> Option<&'static str> {

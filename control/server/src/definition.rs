@@ -2,21 +2,28 @@
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use kube::api::{Patch, PatchParams, PostParams};
+use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt as _};
 use serde_json::{Value, json};
 
 use crate::storage::unless_present;
 
-/// Creates a CRD if it is missing, in such a way that upstream's can be applied over it.
+/// Creates a CRD if it is missing or outdated, in such a way that upstream's can be applied over
+/// it.
 pub(crate) async fn define(api: &Api<CustomResourceDefinition>, definition: &CustomResourceDefinition) -> Result<()> {
     let name = definition.name_any();
     let create = async {
         // Upstream's policy for upgrades would refuse ours before the API says that it exists.
-        if api.get_metadata_opt(&name).await?.is_some() {
-            return Ok(());
+        match api.get_metadata_opt(&name).await? {
+            None => drop(api.create(&PostParams::default(), definition).await?),
+            Some(held) if is_outdated(&held.metadata, definition) => {
+                let metadata =
+                    json!({"annotations": definition.annotations(), "resourceVersion": held.resource_version()});
+                let patch = Patch::Merge(json!({"metadata": metadata, "spec": {"versions": definition.spec.versions}}));
+                api.patch(&name, &PatchParams::default(), &patch).await?;
+            }
+            Some(_) => return Ok(()),
         }
-        api.create(&PostParams::default(), definition).await?;
         // No manager owns the spec, so upstream's definition can be applied over it without a
         // conflict. Without any entry, the first apply would find that a previous manager owns
         // everything.
@@ -26,6 +33,15 @@ pub(crate) async fn define(api: &Api<CustomResourceDefinition>, definition: &Cus
         api.patch(&name, &PatchParams::default(), &patch).await.map(drop)
     };
     unless_present(create.await).with_context(|| format!("create CRD {name}"))
+}
+
+/// Whether an earlier release of Skep wrote the CRD, without an annotation that it has now.
+fn is_outdated(held: &ObjectMeta, definition: &CustomResourceDefinition) -> bool {
+    let mut managers = held.managed_fields.iter().flatten().filter(|entry| entry.subresource.is_none()).peekable();
+    let lacks = |key: &String| held.annotations.as_ref().is_none_or(|all| !all.contains_key(key));
+    managers.peek().is_some()
+        && managers.all(|entry| entry.manager.as_deref() == Some("skep"))
+        && definition.annotations().keys().any(lacks)
 }
 
 pub(crate) fn with(mut schema: Value, key: &str, value: impl Into<Value>) -> Value {

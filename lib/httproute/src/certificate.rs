@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use rustls::RootCertStore;
 use rustls::client::verify_server_name;
 use rustls::server::{ClientHello, ParsedCertificate};
 use rustls::sign::CertifiedKey;
@@ -18,6 +19,14 @@ pub fn certified_key(chain: &str, key: &str) -> Result<CertifiedKey, String> {
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| "tls.key contains no PEM private key")?;
     CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider())
         .map_err(|error| format!("tls.crt and tls.key are not a usable pair: {error}"))
+}
+
+/// Reads the PEM of a CA bundle. `None` if it has no usable certificate.
+#[must_use]
+pub fn trust_anchors(bundle: &str) -> Option<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(bundle.as_bytes()).map_while(Result::ok));
+    Some(roots).filter(|roots| !roots.is_empty())
 }
 
 /// Whether a certificate has the name that a client asks for, and a key type that it supports.

@@ -1,10 +1,13 @@
-//! Filters: header changes, redirects and rewrites.
+//! Filters: header changes, redirects, rewrites and CORS.
 
 use http::header::{HOST, LOCATION};
 use http::request::Parts;
 use http::uri::{Authority, PathAndQuery};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use serde::{Deserialize, Serialize};
+use skep_ingress_annotations::Cors;
+
+use crate::cors;
 
 /// Framing headers. Connections are shared, so no route may change them.
 const FRAMING: [&str; 4] = ["connection", "content-length", "transfer-encoding", "upgrade"];
@@ -19,6 +22,7 @@ pub struct Filter {
     response_header_modifier: Option<HeaderModifier>,
     request_redirect: Option<UrlModifier>,
     url_rewrite: Option<UrlModifier>,
+    cors: Option<Cors>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -65,6 +69,24 @@ pub struct Origin<'a> {
 }
 
 impl Filter {
+    /// The type of a filter that does nothing. The control plane turns it into a
+    /// [`Mirror`](crate::Mirror).
+    pub const MIRROR: &str = "RequestMirror";
+
+    /// A filter of the type `CORS`.
+    #[must_use]
+    pub fn of_cors(cors: Cors) -> Self {
+        Self { r#type: "CORS".to_owned(), cors: Some(cors), ..Self::default() }
+    }
+
+    /// A filter that sets the `Host` header.
+    #[must_use]
+    pub fn of_host(host: String) -> Self {
+        let set = vec![Header { name: HOST.to_string(), value: host }];
+        let request_header_modifier = Some(HeaderModifier { set, ..HeaderModifier::default() });
+        Self { r#type: "RequestHeaderModifier".to_owned(), request_header_modifier, ..Self::default() }
+    }
+
     pub(crate) fn check(&self) -> Result<(), String> {
         let headers = |modifier: &Option<HeaderModifier>| modifier.as_ref().map(HeaderModifier::check);
         let url = |modifier: &Option<UrlModifier>| modifier.as_ref().map(UrlModifier::check);
@@ -73,12 +95,9 @@ impl Filter {
             "ResponseHeaderModifier" => ("responseHeaderModifier", headers(&self.response_header_modifier)),
             "RequestRedirect" => ("requestRedirect", url(&self.request_redirect)),
             "URLRewrite" => ("urlRewrite", url(&self.url_rewrite)),
-            other => {
-                return Err(format!(
-                    "type is {other}, but only RequestHeaderModifier, ResponseHeaderModifier, RequestRedirect and \
-                     URLRewrite are supported"
-                ));
-            }
+            Self::MIRROR => return Ok(()),
+            "CORS" => ("cors", self.cors.as_ref().map(cors::check)),
+            other => return Err(format!("type is {other}, which is not a filter of the standard channel")),
         };
         checked.unwrap_or_else(|| Err("must be set".to_owned())).map_err(|why| format!("{field}: {why}"))
     }
@@ -96,6 +115,9 @@ impl Filter {
         origin: Origin<'_>,
         prefix_len: usize,
     ) -> Option<Response<()>> {
+        if let Some(preflight) = self.cors.as_ref().and_then(|cors| cors::preflight(cors, request)) {
+            return Some(preflight);
+        }
         if let Some(modifier) = &self.request_header_modifier {
             modifier.apply(&mut request.headers);
         }
@@ -108,7 +130,11 @@ impl Filter {
         done.unwrap_or_else(|_| Response::builder().status(StatusCode::URI_TOO_LONG).body(()).ok())
     }
 
-    pub(crate) fn on_response(&self, headers: &mut HeaderMap) {
+    /// `origin` is the request's `Origin` header.
+    pub(crate) fn on_response(&self, headers: &mut HeaderMap, origin: Option<&HeaderValue>) {
+        if let Some(cors) = &self.cors {
+            cors::on_response(cors, headers, origin);
+        }
         if let Some(modifier) = &self.response_header_modifier {
             modifier.apply(headers);
         }
@@ -167,11 +193,14 @@ impl UrlModifier {
         let path = match &self.path {
             Some(PathModifier { replace_full_path: Some(full), .. }) => full.clone(),
             Some(PathModifier { replace_prefix_match: Some(prefix), .. }) => {
-                [prefix.trim_end_matches('/'), held.get(prefix_len..).unwrap_or_default()].concat()
+                // An escaped slash has matched as the end of the prefix.
+                let rest = held.get(prefix_len..).unwrap_or_default();
+                let (slash, rest) = rest.strip_prefix("%2F").map_or(("", rest), |rest| ("/", rest));
+                [prefix.trim_end_matches('/'), slash, rest].concat()
             }
             _ => held.to_owned(),
         };
-        let path = if path.is_empty() { "/".to_owned() } else { path };
+        let path = if path.starts_with('/') { path } else { format!("/{path}") };
         match request.uri.query() {
             Some(query) => format!("{path}?{query}"),
             None => path,

@@ -1,19 +1,23 @@
 //! The routing rules of Gateways and Ingresses, and their evaluation.
 //!
-//! The control plane translates each Gateway, HTTPRoute and Ingress into a [`Part`]. A proxy holds
-//! all parts in a [`Table`], which finds the rule of a request and the certificate of a connection.
-//! Matches and filters follow the Gateway API.
+//! The control plane translates each Gateway, ListenerSet, route and Ingress into a [`Part`]. A
+//! proxy holds all parts in a [`Table`], which finds the rule of a request and the certificate of a
+//! connection. Matches and filters follow the Gateway API.
 //!
 //! Invariants:
 //! * a change of one part touches only the hostnames that it names;
+//! * a lookup does not depend on the number of hostnames, exact paths or prefixes;
 //! * the order of rules does not depend on the order in which parts arrive;
 //! * a backend gets the path that was matched ([`normalize`]), unless a filter rewrites it.
 
 #![forbid(unsafe_code)]
 
 mod certificate;
+mod compiled;
+mod cors;
 mod filter;
 mod hostname;
+mod matched;
 mod matcher;
 mod part;
 mod path;
@@ -21,13 +25,15 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use certificate::certified_key;
+pub use certificate::{certified_key, trust_anchors};
+pub use compiled::Compiled;
 pub use filter::{Filter, Origin};
 pub use hostname::intersects;
+pub use matched::{CanaryChoice, Matched, cookie};
 pub use matcher::{Match, ValueMatch};
 pub use part::{
-    Backend, Certificate, Listener, NAMESPACE, PART_KEY, PROXY_ANNOTATION, Part, REPORT_ANNOTATION, Report, Route,
-    Rule, Socket, Target,
+    Backend, BackendTls, Certificate, ClientValidation, Frontend, Listener, Mirror, Mode, NAMESPACE, PART_KEY,
+    PROXY_ANNOTATION, Part, REPORT_ANNOTATION, Report, Route, Rule, Socket, Target,
 };
 pub use path::normalize;
-pub use table::{Matched, Table};
+pub use table::{Open, Table};

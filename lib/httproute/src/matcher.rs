@@ -1,16 +1,29 @@
 //! Matches requests against rules.
 
+use std::borrow::Cow;
+use std::cell::OnceCell;
+use std::collections::HashMap;
+
 use http::request::Parts;
 use http::{HeaderName, Method};
-use regex::{Regex, RegexBuilder};
+use regex::Regex;
 use serde::{Deserialize, Serialize};
+use skep_ingress_annotations::{Annotations, regex};
 
 use crate::path::{canonical, normalize};
 
-/// The memory of a compiled regular expression of a route, and of its cache. A rule with a larger
-/// one is not accepted, and the status of the route says so.
+/// The length of the path in a rule of an Ingress or a route. A rule with a longer one is not
+/// served.
 #[doc(alias = "limit")]
-const REGEX_BYTES_MAX: usize = 1 << 18;
+pub(crate) const PATH_BYTES_MAX: usize = 1_024;
+/// A path type: a regular expression for the start of the path, in any case, as in ingress-nginx.
+const PREFIX_REGEX: &str = "PrefixRegularExpression";
+/// A path type: the start of the path, also within a segment.
+const STRING_PREFIX: &str = "StringPrefix";
+/// A path type: all paths, with a precedence above all but exact ones.
+const ALL_PATHS: &str = "All";
+/// A path type: the last segment, for a gRPC method of any service.
+const LAST_SEGMENT: &str = "LastSegment";
 
 /// `HTTPRouteMatch`. All its conditions must hold.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -43,6 +56,12 @@ enum Pattern {
     Regex(Regex),
     /// Whole segments, without the last `/`.
     Prefix(String),
+    /// With the length by which it ranks among prefixes.
+    PrefixRegex(Regex, usize),
+    StringPrefix(String),
+    /// Begins with `/`.
+    Suffix(String),
+    All,
 }
 
 /// A compiled [`Match`].
@@ -56,29 +75,96 @@ pub(crate) struct Matcher {
 /// The match with the greatest precedence wins.
 pub(crate) type Precedence = (u8, usize, bool, usize, usize);
 
+impl Match {
+    fn of_path(kind: &str, value: &str) -> Self {
+        let path = ValueMatch { r#type: kind.to_owned(), value: value.to_owned(), name: String::new() };
+        Self { path: Some(path), ..Self::default() }
+    }
+
+    /// The match for a path of an Ingress.
+    ///
+    /// # Errors
+    /// The path is too long, or is not a valid regular expression.
+    pub fn of_ingress(path: &str, path_type: &str, annotations: &Annotations) -> Result<Self, String> {
+        // A restriction must cover all that it may in ingress-nginx, where `use-regex` of one
+        // Ingress applies to the whole host.
+        let restricts = annotations.restricts();
+        let kind = match path_type {
+            "Exact" => "Exact",
+            _ if annotations.use_regex || (restricts && path.contains(['*', '(', '[', '|', '+', '?', '$'])) => {
+                PREFIX_REGEX
+            }
+            "ImplementationSpecific" if restricts => STRING_PREFIX,
+            _ => "PathPrefix",
+        };
+        let one = Self::of_path(kind, if path.is_empty() { "/" } else { path });
+        Matcher::new(&one).map(|_| one)
+    }
+
+    pub(crate) fn of_all_paths() -> Self {
+        Self::of_path(ALL_PATHS, "")
+    }
+
+    /// The match for a `GRPCMethodMatch` of the type `Exact` or `RegularExpression`.
+    #[must_use]
+    pub fn of_grpc(kind: &str, service: Option<&str>, method: Option<&str>) -> Self {
+        match (service, method) {
+            (None, None) => Self::default(),
+            _ if kind == "RegularExpression" => {
+                let [service, method] = [service, method].map(|it| it.unwrap_or("[^/]+").trim_matches(['^', '$']));
+                Self::of_path(kind, &format!("/(?:{service})/(?:{method})"))
+            }
+            (Some(service), Some(method)) => Self::of_path("Exact", &format!("/{service}/{method}")),
+            (Some(service), None) => Self::of_path("PathPrefix", &format!("/{service}")),
+            (None, Some(method)) => Self::of_path(LAST_SEGMENT, &format!("/{method}")),
+        }
+    }
+
+    /// The path as it was written.
+    #[must_use]
+    pub fn path(&self) -> &str {
+        self.path.as_ref().map_or("", |path| &path.value)
+    }
+
+    /// The number of its regular expressions.
+    #[must_use]
+    pub fn regexes(&self) -> usize {
+        let values = self.path.iter().chain(&self.headers).chain(&self.query_params);
+        values.filter(|value| value.r#type.ends_with("RegularExpression")).count()
+    }
+}
+
+/// Compiles an expression alone first, so that its brackets cannot pair with the wrapping ones.
+fn wrapped(before: &str, value: &str, after: &str) -> Result<Regex, String> {
+    regex(value).and_then(|_| regex(&format!("{before}(?:{value}){after}"))).map_err(|why| format!("value {why}"))
+}
+
 impl Pattern {
     fn new(kind: &str, value: &str) -> Result<Self, String> {
-        let compile = |text: &str| {
-            let compiled = RegexBuilder::new(text).size_limit(REGEX_BYTES_MAX).dfa_size_limit(REGEX_BYTES_MAX).build();
-            compiled.map_err(|error| format!("value is not a valid regular expression: {error}"))
-        };
         match kind {
             "Exact" => Ok(Self::Exact(value.to_owned())),
-            // Compile it alone first, so that its brackets cannot pair with the wrapping ones.
-            "RegularExpression" => compile(value).and_then(|_| compile(&format!("^(?:{value})$"))).map(Self::Regex),
+            "RegularExpression" => wrapped("^", value, "$").map(Self::Regex),
             other => Err(format!("type is {other:?}, but must be Exact or RegularExpression")),
         }
     }
 
     fn of_path(path: &ValueMatch) -> Result<Self, String> {
+        let too_long = || format!("value must have at most {PATH_BYTES_MAX} bytes");
         let normal = || {
-            normalize(&path.value)
-                .map(|normal| canonical(&normal).into_owned())
-                .ok_or_else(|| format!("value {:?} is not an absolute path", path.value))
+            let normal = normalize(&path.value).map(|normal| canonical(&normal).into_owned());
+            let normal = normal.ok_or_else(|| format!("value {:?} is not an absolute path", path.value))?;
+            Some(normal).filter(|normal| normal.len() <= PATH_BYTES_MAX).ok_or_else(too_long)
         };
         match path.r#type.as_str() {
+            _ if path.value.len() > PATH_BYTES_MAX => Err(too_long()),
             "PathPrefix" => Ok(Self::Prefix(normal()?.trim_end_matches('/').to_owned())),
             "Exact" => Ok(Self::Exact(normal()?)),
+            STRING_PREFIX => Ok(Self::StringPrefix(normal()?)),
+            ALL_PATHS => Ok(Self::All),
+            LAST_SEGMENT => Ok(Self::Suffix(normal()?)),
+            PREFIX_REGEX => {
+                Ok(Self::PrefixRegex(wrapped("(?i)^", &path.value, "")?, path.value.trim_end_matches('/').len()))
+            }
             other => Self::new(other, &path.value),
         }
     }
@@ -86,7 +172,10 @@ impl Pattern {
     fn matches(&self, text: &str) -> bool {
         match self {
             Self::Exact(exact) => text == exact,
-            Self::Regex(regex) => regex.is_match(text),
+            Self::Regex(regex) | Self::PrefixRegex(regex, _) => regex.is_match(text),
+            Self::StringPrefix(prefix) => text.starts_with(prefix),
+            Self::All => true,
+            Self::Suffix(suffix) => text.ends_with(suffix),
             Self::Prefix(prefix) => {
                 text.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
             }
@@ -127,8 +216,32 @@ impl Matcher {
             Pattern::Exact(_) => (3, 0),
             Pattern::Regex(regex) => (2, regex.as_str().len()),
             Pattern::Prefix(prefix) => (1, prefix.len()),
+            Pattern::PrefixRegex(_, len) => (1, *len),
+            Pattern::StringPrefix(prefix) => (1, prefix.trim_end_matches('/').len()),
+            Pattern::Suffix(_) => (1, 1),
+            Pattern::All => (2, usize::MAX),
         };
         (kind, len, self.method.is_some(), self.headers.len(), self.query.len())
+    }
+
+    /// The whole segments with which all matching paths begin, if a table can be indexed by them.
+    pub(crate) fn key(&self) -> Option<&str> {
+        match &self.path {
+            Pattern::Exact(path) | Pattern::Prefix(path) => Some(path.trim_end_matches('/')),
+            _ => None,
+        }
+    }
+
+    /// Replaces `$1` to `$9` by the groups of a matching path.
+    pub(crate) fn expand(&self, path: &str, template: &str) -> String {
+        let groups = if let Pattern::PrefixRegex(regex, _) = &self.path { regex.captures(path) } else { None };
+        let mut pieces = template.split('$');
+        let mut text = pieces.next().unwrap_or_default().to_owned();
+        for (digit, rest) in pieces.filter_map(|piece| piece.split_at_checked(1)) {
+            let group = groups.as_ref().zip(digit.parse().ok()).and_then(|(groups, number)| groups.get(number));
+            text.extend([group.map_or("", |group| group.as_str()), rest]);
+        }
+        text
     }
 
     /// The length of the matched path prefix.
@@ -136,20 +249,43 @@ impl Matcher {
         if let Pattern::Prefix(prefix) = &self.path { prefix.len() } else { 0 }
     }
 
-    /// `path` is the canonical form of the request's path.
-    pub(crate) fn matches(&self, path: &str, request: &Parts) -> bool {
+    pub(crate) fn matches(&self, request: &Request<'_>) -> bool {
         let has_header = |(name, pattern): &(HeaderName, Pattern)| {
-            let values = request.headers.get_all(name).iter();
-            let values: Vec<_> = values.map(|value| String::from_utf8_lossy(value.as_bytes())).collect();
-            !values.is_empty() && pattern.matches(&values.join(","))
+            let values = request.head.headers.get_all(name);
+            let len = values.iter().map(|value| value.len() + 1).sum::<usize>();
+            let is_possible = len > 0 && !matches!(pattern, Pattern::Exact(exact) if exact.len() + 1 != len);
+            is_possible
+                && pattern
+                    .matches(&Vec::from_iter(values.iter().map(|it| String::from_utf8_lossy(it.as_bytes()))).join(","))
         };
         let has_parameter = |(name, pattern): &(String, Pattern)| {
-            let mut all = form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
-            all.find(|(key, _)| key == name).is_some_and(|(_, value)| pattern.matches(&value))
+            request.query().get(name.as_str()).is_some_and(|value| pattern.matches(value))
         };
-        self.path.matches(path)
-            && self.method.as_ref().is_none_or(|method| *method == request.method)
+        self.path.matches(&request.path)
+            && self.method.as_ref().is_none_or(|method| *method == request.head.method)
             && self.headers.iter().all(has_header)
             && self.query.iter().all(has_parameter)
+    }
+}
+
+/// A request with a normalized path, while it is matched.
+pub(crate) struct Request<'a> {
+    head: &'a Parts,
+    /// In canonical form.
+    pub(crate) path: Cow<'a, str>,
+    query: OnceCell<HashMap<Cow<'a, str>, Cow<'a, str>>>,
+}
+
+impl<'a> Request<'a> {
+    pub(crate) fn new(head: &'a Parts) -> Self {
+        Self { head, path: canonical(head.uri.path()), query: OnceCell::new() }
+    }
+
+    /// The first value of each parameter.
+    fn query(&self) -> &HashMap<Cow<'a, str>, Cow<'a, str>> {
+        self.query.get_or_init(|| {
+            let all = Vec::from_iter(form_urlencoded::parse(self.head.uri.query().unwrap_or_default().as_bytes()));
+            all.into_iter().rev().collect()
+        })
     }
 }

@@ -1,11 +1,12 @@
 //! The configuration that the control plane sends to the proxies, and their reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use skep_ingress_annotations::{Edge, Policy};
 
 use crate::filter::Filter;
 use crate::matcher::{Match, Matcher};
@@ -52,16 +53,94 @@ pub struct Part {
     pub certificates: Vec<Certificate>,
     /// Its routes.
     pub routes: Vec<Route>,
+    /// The settings of its listeners.
+    #[serde(skip_serializing_if = "is_default")]
+    pub frontend: Frontend,
+    /// What applies to the requests of all its rules.
+    #[serde(skip_serializing_if = "is_default")]
+    pub policy: Policy,
+    /// Whether its Ingress keeps some clients out. Then no other rule may get its requests.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_restricted: bool,
+    /// The server of `policy.external_auth`, if it is a Service.
+    #[serde(skip_serializing_if = "is_default")]
+    pub auth_target: Option<Target>,
+    /// The TLS settings of its targets.
+    #[serde(skip_serializing_if = "is_default")]
+    pub backend_tls: Vec<BackendTls>,
+}
+
+/// Defaults are left out, because a part must fit into a Secret.
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 impl Part {
-    pub(crate) fn namespace(&self) -> &str {
+    /// The object's namespace.
+    #[must_use]
+    pub fn namespace(&self) -> &str {
         self.rank.1.split('/').next().unwrap_or_default()
+    }
+
+    /// Replaces the rules of a restricted part that is too large. Its hosts then get 500, except
+    /// for the exact paths of other parts. Rules without a host are removed, since all share them.
+    pub fn close(&mut self) {
+        let hostnames: BTreeSet<String> = self.routes.iter().flat_map(|route| route.hostnames.clone()).collect();
+        let hostnames = hostnames.into_iter().filter(|name| !name.is_empty()).collect();
+        let rules = vec![Rule { matches: vec![Match::of_all_paths()], ..Rule::default() }];
+        let closed =
+            std::mem::take(&mut self.routes).into_iter().next().map(|first| Route { hostnames, rules, ..first });
+        self.routes.extend(closed.filter(|_| self.policy.canary.is_none()));
+        (self.policy, self.auth_target, self.backend_tls) = Default::default();
+    }
+
+    /// All targets, with repetitions.
+    pub fn targets(&self) -> impl Iterator<Item = &Target> {
+        let rules = || self.routes.iter().flat_map(|route| &route.rules);
+        let backends = || rules().flat_map(|rule| &rule.backends);
+        let mirrors = rules().flat_map(|rule| &rule.mirrors).chain(backends().flat_map(|backend| &backend.mirrors));
+        let targets = backends().filter_map(|backend| backend.target.as_ref());
+        targets.chain(mirrors.map(|mirror| &mirror.target)).chain(&self.auth_target)
     }
 }
 
-/// Handles the requests on a socket for which no other listener has a more specific hostname.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+/// The settings of a Gateway that apply to its listeners, and to those of its ListenerSets.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Frontend {
+    /// From its annotations.
+    pub edge: Edge,
+    /// For HTTPS listeners. A port is in at most one.
+    pub validations: Vec<ClientValidation>,
+    /// What the proxy presents to backends. It has no hosts.
+    pub client_certificate: Option<Certificate>,
+}
+
+/// The validation of client certificates.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ClientValidation {
+    /// The listeners' ports.
+    pub ports: Vec<u16>,
+    /// The CA certificates, in PEM.
+    pub ca: String,
+    /// Whether clients without a valid certificate are also served.
+    pub is_optional: bool,
+}
+
+/// How the certificate of a backend is verified.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackendTls {
+    /// The server name (SNI). If it is empty, any certificate is accepted.
+    pub hostname: String,
+    /// The CA certificates, in PEM. If it is empty, those of the node.
+    pub ca: String,
+    /// DNS names and URIs. If there are any, the certificate needs one, instead of `hostname`.
+    pub subject_alt_names: Vec<String>,
+}
+
+/// Handles the connections on a socket for which no other listener has a more specific hostname.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Listener {
     /// The listening socket.
     pub socket: Socket,
@@ -69,6 +148,25 @@ pub struct Listener {
     pub hostname: String,
     /// Whether the socket uses TLS. The same for all its listeners.
     pub tls: bool,
+    /// Only `Http` without TLS.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub mode: Mode,
+    /// The ListenerSet, as `namespace/name`, or empty. So the routes of a listener that has lost a
+    /// conflict get no requests of the winner.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub owner: String,
+}
+
+/// What a listener does with a connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Mode {
+    /// Routes each request.
+    #[default]
+    Http,
+    /// Decrypts it, and forwards the bytes by the server name.
+    Terminate,
+    /// Forwards it by the server name, still encrypted.
+    Passthrough,
 }
 
 /// A certificate, and the clients that get it.
@@ -114,6 +212,21 @@ pub struct Rule {
     pub backends: Vec<Backend>,
     /// The timeout for the whole exchange with the backend.
     pub timeout: Option<Duration>,
+    /// Further destinations, whose responses are ignored.
+    #[serde(skip_serializing_if = "is_default")]
+    pub mirrors: Vec<Mirror>,
+    /// Whether the part's policy does not apply.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_exempt: bool,
+}
+
+/// A destination for copies of requests.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Mirror {
+    /// The destination.
+    pub target: Target,
+    /// The share of the requests, as a numerator and a denominator.
+    pub fraction: (u32, u32),
 }
 
 /// A weighted destination for a rule's requests.
@@ -126,6 +239,9 @@ pub struct Backend {
     pub target: Option<Target>,
     /// Filters for this backend alone.
     pub filters: Vec<Filter>,
+    /// Mirrors for this backend alone.
+    #[serde(skip_serializing_if = "is_default")]
+    pub mirrors: Vec<Mirror>,
 }
 
 /// A port of a Service.
@@ -135,8 +251,12 @@ pub struct Target {
     pub service: String,
     /// The port's name, which may be empty.
     pub port: String,
-    /// Whether the port speaks HTTP/2 without TLS, instead of HTTP/1.1.
-    pub h2c: bool,
+    /// Whether the port speaks HTTP/2, instead of HTTP/1.1.
+    #[serde(rename = "h2c")]
+    pub http2: bool,
+    /// An index into the part's `backend_tls`, if the port speaks TLS.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tls: Option<usize>,
 }
 
 impl Rule {

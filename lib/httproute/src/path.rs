@@ -8,7 +8,10 @@ use percent_encoding::{percent_decode_str, percent_encode_byte};
 /// characters that need none. `None` if it does not begin with `/`, if an escape is incomplete, or
 /// if it has `.` or `..` beside an escaped slash, about which backends disagree.
 #[must_use]
-pub fn normalize(path: &str) -> Option<String> {
+pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
+    if path.starts_with('/') && !path.contains('%') && !path.contains("/.") {
+        return Some(path.into());
+    }
     let mut pieces = path.strip_prefix('/')?.split('%');
     let mut decoded = pieces.next()?.to_owned();
     for piece in pieces {
@@ -31,7 +34,7 @@ pub fn normalize(path: &str) -> Option<String> {
     if matches!(decoded.rsplit('/').next(), Some("." | "..")) {
         segments.push("");
     }
-    Some(format!("/{}", segments.join("/")))
+    Some(format!("/{}", segments.join("/")).into())
 }
 
 /// The form in which paths are compared, as in nginx: also without escapes of `/` and of other

@@ -1,21 +1,24 @@
 use http::request::Parts;
 use http::{Request, StatusCode};
 use serde_json::{Value, from_value, json};
+use skep_ingress_annotations::Annotations;
 
 use super::*;
+
+type Table = super::Table<()>;
 
 fn socket() -> Socket {
     Socket { gateway: "shop/front".to_owned(), port: 8080 }
 }
 
 fn listener(hostname: &str, tls: bool) -> Listener {
-    Listener { socket: socket(), hostname: hostname.to_owned(), tls }
+    Listener { socket: socket(), hostname: hostname.to_owned(), tls, mode: Mode::Http, owner: String::new() }
 }
 
 fn gateway(hostnames: &[&str], tls: bool) -> Table {
     let mut table = Table::default();
     let listeners = hostnames.iter().map(|hostname| listener(hostname, tls)).collect();
-    table.insert("gateway", Part { listeners, ..Part::default() });
+    table.insert("gateway", Compiled::new(Part { listeners, ..Part::default() }, ()));
     table
 }
 
@@ -26,10 +29,13 @@ fn backend(name: &str, weight: u32) -> Value {
 /// A route with one rule, whose backend has the route's name unless the rule says otherwise.
 fn add(table: &mut Table, (created, name): (i64, &str), [on, hostname]: [&str; 2], mut rule: Value) {
     rule.as_object_mut().unwrap().entry("backends").or_insert(json!([backend(name, 1)]));
+    let policy = rule.as_object_mut().unwrap().remove("policy").unwrap_or(json!({}));
     let route = json!({"listeners": [listener(on, false)], "hostnames": [hostname], "rules": [rule],
         "single_label": name.ends_with("ingress")});
-    let part = from_value(json!({"rank": [created, name], "routes": [route]})).unwrap();
-    assert_eq!(table.insert(name, part), [""; 0]);
+    let part = from_value(json!({"rank": [created, name], "routes": [route], "policy": policy})).unwrap();
+    let compiled = Compiled::new(part, ());
+    assert_eq!(compiled.problems, [""; 0]);
+    table.insert(name, compiled);
 }
 
 /// `METHOD TARGET NAME:VALUE…`
@@ -42,7 +48,7 @@ fn request(line: &str) -> Parts {
 
 fn winner(table: &Table, host: &str, line: &str) -> String {
     match table.route(&socket(), None, host, &request(line)) {
-        Ok(matched) => matched.target().map_or("500", |target| &target.service).to_owned(),
+        Ok((_, matched)) => matched.target().map_or("500", |target| &target.service).to_owned(),
         Err(status) => status.as_str().to_owned(),
     }
 }
@@ -128,7 +134,7 @@ fn filtered(prefix: &str, filter: &Value, line: &str) -> (Parts, Option<String>)
     let rule = json!({"matches": [{"path": path("PathPrefix", prefix)}], "filters": [filter], "backends": []});
     add(&mut table, (0, "a"), ["", ""], rule);
     let mut request = request(line);
-    let matched = table.route(&socket(), None, "h", &request).unwrap();
+    let (_, matched) = table.route(&socket(), None, "h", &request).unwrap();
     matched.rule().check().unwrap();
     let answer = matched.filter_request(&mut request, Origin { scheme: "http", host: "h", port: 8080 });
     (request, answer.map(|it| format!("{} {}", it.status().as_str(), it.headers()["location"].to_str().unwrap())))
@@ -168,7 +174,8 @@ fn unusable_rules_name_their_field() {
     let length = json!({"type": "ResponseHeaderModifier", "responseHeaderModifier": {"remove": ["Content-Length"]}});
     for (rule, field) in [
         (json!({"matches": [{}, {"path": path("RegularExpression", "a)|(b")}]}), "matches[1].path.value"),
-        (json!({"filters": [{"type": "CORS"}]}), "filters[0].type is CORS"),
+        (json!({"filters": [{"type": "ExternalAuth"}]}), "filters[0].type is ExternalAuth"),
+        (json!({"filters": [{"type": "CORS", "cors": {"allowOrigins": ["a.test"]}}]}), "filters[0].cors: allowOrigins"),
         (json!({"filters": [{"type": "URLRewrite"}]}), "filters[0].urlRewrite: must be set"),
         (json!({"backends": [{"filters": [length]}]}), "backendRefs[0].filters[0].responseHeaderModifier"),
     ] {
@@ -198,9 +205,11 @@ fn spellings_of_a_path_match_the_same_rule() {
         ["", ""],
         json!({"matches": [{"path": path("PathPrefix", "/a/b:c")}], "filters": [rewrite]}),
     );
-    for (target, forwarded) in [("/a/b:c/d%2F", "/x/d%2F"), ("//a//b:c//d", "/x//d"), ("/a%2Fb%3Ac", "/x")] {
+    for (target, forwarded) in
+        [("/a/b:c/d%2F", "/x/d%2F"), ("//a//b:c//d", "/x//d"), ("/a%2Fb%3Ac", "/x"), ("/a/b:c%2Fd", "/x/d")]
+    {
         let mut request = request(&format!("GET {target}"));
-        let matched = table.route(&socket(), None, "a.test", &request).unwrap();
+        let (_, matched) = table.route(&socket(), None, "a.test", &request).unwrap();
         matched.filter_request(&mut request, Origin { scheme: "http", host: "a.test", port: 80 });
         assert_eq!((matched.target().unwrap().service.as_str(), request.uri.path()), ("deep", forwarded));
     }
@@ -216,4 +225,105 @@ fn a_host_of_an_ingress_falls_back_only_to_its_own_namespace() {
     let winners = ["/cart", "/help", "/login"].map(|path| winner(&table, "shop.a.test", &format!("GET {path}")));
     assert_eq!(winners, ["shop/ingress", "shop/other-ingress", "404"]);
     assert_eq!(winner(&table, "other.a.test", "GET /login"), "stranger/ingress");
+}
+
+fn with_regex() -> Annotations {
+    Annotations { use_regex: true, ..Annotations::default() }
+}
+
+fn ingress_path(path: &str) -> Value {
+    json!([Match::of_ingress(path, "ImplementationSpecific", &with_regex()).unwrap()])
+}
+
+#[test]
+fn regular_expressions_of_ingresses_rank_by_length_and_rewrite() {
+    let mut table = gateway(&[""], false);
+    let policy = json!({"rewrite_target": "/public/$1"});
+    add(&mut table, (0, "a/ingress"), ["", "h"], json!({"matches": ingress_path("/api/?(.*)"), "policy": policy}));
+    add(&mut table, (1, "a/all-ingress"), ["", "h"], json!({"matches": ingress_path("/(.*)")}));
+    let challenge = json!({"matches": [{"path": path("PathPrefix", "/.well-known/acme-challenge/t")}]});
+    add(&mut table, (2, "a/solver-ingress"), ["", "h"], challenge);
+    let winners = ["/API/x", "/x", "/.well-known/acme-challenge/t"].map(|it| winner(&table, "h", &format!("GET {it}")));
+    assert_eq!(winners, ["a/ingress", "a/all-ingress", "a/solver-ingress"]);
+    let rewritten = |target: &str| {
+        let mut request = request(&format!("GET {target}"));
+        let (_, matched) = table.route(&socket(), None, "h", &request).unwrap();
+        let answer = matched.filter_request(&mut request, Origin { scheme: "http", host: "h", port: 80 });
+        answer.map_or_else(|| request.uri.to_string(), |answer| answer.status().as_str().to_owned())
+    };
+    assert_eq!(["/api/a%3Fb?c", "/api", "/api../x"].map(rewritten), ["/public/a%3Fb?c", "/public/", "400"]);
+    let error = Match::of_ingress("/(?!api)", "Prefix", &with_regex()).unwrap_err();
+    assert!(error.starts_with("path.value must be a regular expression: look-around"), "{error}");
+}
+
+#[test]
+fn a_canary_serves_only_beside_a_rule_of_its_namespace() {
+    let mut table = gateway(&[""], false);
+    let canary = json!({"canary": {"header": "try", "cookie": "c", "weight": 20, "weight_total": 100}});
+    let rule = json!({"matches": [{"path": path("PathPrefix", "/")}], "policy": canary});
+    add(&mut table, (0, "b/canary-ingress"), ["", "h"], rule.clone());
+    add(&mut table, (1, "a/canary-ingress"), ["", "h"], rule);
+    assert_eq!(winner(&table, "h", "GET /"), "404");
+    add(&mut table, (2, "a/ingress"), ["", "h"], json!({"matches": ingress_path("/")}));
+    let choice = |line: &str| {
+        let request = request(line);
+        let (_, matched) = table.route(&socket(), None, "h", &request).unwrap();
+        let (target, _, choice) = matched.canary(&request.headers).unwrap();
+        assert_eq!(target.service, "a/canary-ingress");
+        choice
+    };
+    assert_eq!(choice("GET / try:never cookie:c=always"), CanaryChoice::Forced(false));
+    assert_eq!(choice("GET / try:other cookie:ac=never;c=always"), CanaryChoice::Forced(true));
+    let chosen = (0..100).filter(|_| choice("GET /") == CanaryChoice::Weighted(true)).count();
+    assert!(chosen.abs_diff(20) <= 2, "{chosen}");
+}
+
+#[test]
+fn a_grpc_service_ranks_above_a_method() {
+    let mut table = gateway(&[""], false);
+    let cases = [
+        ("both", Some("s"), Some("M")),
+        ("service", Some("s"), None),
+        ("method", None, Some("M")),
+        ("all", None, None),
+    ];
+    for (created, (name, service, method)) in (0..).zip(cases.iter().rev()) {
+        add(&mut table, (created, name), ["", ""], json!({"matches": [Match::of_grpc("Exact", *service, *method)]}));
+    }
+    for (name, ..) in cases {
+        assert_eq!(winner(&table, "h", "POST /s/M"), name);
+        table.remove(name);
+    }
+}
+
+#[test]
+fn cors_allows_only_the_listed_origins() {
+    let cors = json!({"allowOrigins": ["https://*.a.test", "http://b.test:80"], "allowCredentials": true});
+    let filter: Filter = from_value(json!({"type": "CORS", "cors": cors})).unwrap();
+    let is_allowed = |origin: &'static str| {
+        let mut headers = request("GET / access-control-allow-origin:*").headers;
+        filter.on_response(&mut headers, Some(&http::HeaderValue::from_static(origin)));
+        headers.get("access-control-allow-origin").inspect(|value| assert_eq!(*value, origin)).is_some()
+    };
+    assert_eq!(["https://x.y.a.test", "http://b.test"].map(is_allowed), [true; 2]);
+    let others = ["https://a.test", "https://xa.test", "http://x.a.test", "https://x.a.test:1", "null"];
+    assert_eq!(others.map(is_allowed), [false; 5]);
+}
+
+#[test]
+fn restrictions_cover_the_paths_that_they_do_in_ingress_nginx() {
+    let (mut table, mut restricted) = (gateway(&[""], false), Annotations::default());
+    restricted.policy.allowed.push("10.0.0.0/8".parse().unwrap());
+    add(&mut table, (0, "a/open-ingress"), ["", "h"], json!({"matches": [{}]}));
+    let matches =
+        ["/admin", "/v[0-9]/keys"].map(|path| Match::of_ingress(path, "ImplementationSpecific", &restricted).unwrap());
+    add(&mut table, (1, "a/ingress"), ["", "h"], json!({"matches": matches}));
+    let winners =
+        |table: &Table| ["/admin.php", "/v1/keys", "/b"].map(|path| winner(table, "h", &format!("GET {path}")));
+    assert_eq!(winners(&table), ["a/ingress", "a/ingress", "a/open-ingress"]);
+
+    let mut part = table.get("a/ingress").unwrap().part.clone();
+    part.close();
+    table.insert("a/ingress", Compiled::new(part, ()));
+    assert_eq!(winners(&table), ["500"; 3]);
 }

@@ -1,58 +1,64 @@
 //! The endpoints of backends, from EndpointSlices.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use futures::StreamExt as _;
 use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _};
 use k8s_openapi::api::discovery::v1::{EndpointConditions, EndpointSlice};
 use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
-use skep_httproute::Target;
 use skep_informer::{Index, Informer};
-use skep_netstream::Item;
+use skep_netstream::v1::Kind;
+use skep_netstream::{Item, Mark, Replica};
+use skep_proxy::Ports;
 
-/// The maximum number of endpoints tried per request.
-const TRIES_MAX: usize = 3;
-
-/// Cached endpoints and their round-robin position, by Service and port name.
-type Known = HashMap<String, HashMap<String, (Vec<SocketAddr>, usize)>>;
-
+/// The EndpointSlices of all Services, by `namespace/name`.
 pub(crate) struct Endpoints {
+    informer: Informer<EndpointSlice>,
     slices: Index<EndpointSlice>,
-    known: Arc<Mutex<Known>>,
+    changed: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl Endpoints {
-    pub(crate) fn new(informer: &Informer<EndpointSlice>) -> Self {
-        let known = Arc::<Mutex<Known>>::default();
-        let outdated = Arc::clone(&known);
+    pub(crate) fn new() -> Self {
+        let (informer, changed) = (Informer::new(), Arc::<Mutex<BTreeSet<String>>>::default());
+        let shared = Arc::clone(&changed);
         informer.on_change(move |change| {
-            for service in change.each().flat_map(|slice| service(slice)) {
-                outdated.lock().unwrap_or_else(PoisonError::into_inner).remove(&service);
-            }
+            let services = change.each().flat_map(|slice| service(slice));
+            shared.lock().unwrap_or_else(PoisonError::into_inner).extend(services);
         });
-        Self { slices: informer.index("service", service), known }
+        Self { slices: informer.index("service", service), informer, changed }
     }
 
-    /// The next endpoint in round-robin order, followed by fallbacks.
-    pub(crate) fn next(&self, target: &Target) -> Vec<SocketAddr> {
-        // Held while the slices are read, so that no change comes between the read and the entry.
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let port = known.entry(target.service.clone()).or_default().entry(target.port.clone());
-        let (all, turn) = port.or_insert_with(|| (usable(&self.slices.get(&target.service), &target.port), 0));
-        *turn = turn.wrapping_add(1);
-        (0..all.len().min(TRIES_MAX)).map(|offset| all[turn.wrapping_add(offset) % all.len()]).collect()
+    /// Applies the updates of the network stream, and yields the end of each.
+    pub(crate) fn follow(&self, replica: &Replica) -> impl Stream<Item = Mark> + use<> {
+        let start = (replica.reader(&[Kind::Slice]).items(), self.informer.clone());
+        futures::stream::unfold(start, |(mut items, slices)| async {
+            Some((apply_update(&mut items, &slices).await?, (items, slices)))
+        })
+        .fuse()
+    }
+
+    /// The Services whose slices have changed since the last call.
+    pub(crate) fn take_changed(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.changed.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(crate) fn ports(&self, service: &str) -> Ports {
+        let slices = self.slices.get(service);
+        let ports = slices.iter().flat_map(|slice| slice.ports.iter().flatten());
+        let names: BTreeSet<&str> = ports.map(|port| port.name.as_deref().unwrap_or_default()).collect();
+        names.into_iter().map(|name| (name.to_owned(), usable(&slices, name))).collect()
     }
 }
 
-/// Applies the next update of the network stream to the cache. New requests use it at once.
-pub(crate) async fn apply_update(items: &mut BoxStream<'static, Item>, slices: &Informer<EndpointSlice>) {
+async fn apply_update(items: &mut BoxStream<'static, Item>, slices: &Informer<EndpointSlice>) -> Option<Mark> {
     let mut unlisted = HashSet::new();
-    while let Some(item) = items.next().await {
-        match item {
-            Item::End(mark) => return mark.done(),
+    loop {
+        match items.next().await? {
+            Item::End(mark) => return Some(mark),
             Item::Slice(Event::Init) => unlisted = slices.names().into_iter().collect(),
             Item::Slice(Event::Apply(slice) | Event::InitApply(slice)) => {
                 // After a restore of the store, the cache would keep its newer version.

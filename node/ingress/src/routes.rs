@@ -3,12 +3,13 @@
 use std::collections::{BTreeSet, HashMap};
 
 use k8s_openapi::api::core::v1::ObjectReference;
-use skep_httproute::{Match, Part, Route, Table};
+use skep_httproute::{Match, Part, Route};
 use skep_netmodel::{ObjectName, Quota};
 
-/// The entries that the Ingresses, HTTPRoutes and Gateways of one namespace have in the ingress
-/// proxy: matches times hostnames times listeners. A regular expression or a Gateway's listener
-/// counts as 1,024. Beyond the limit, the largest objects are not served and get an Event.
+/// The entries that the Ingresses, routes and Gateways of one namespace have in the ingress
+/// proxy: matches times hostnames times listeners. A match with more than a path counts as 32,
+/// and a regular expression or a Gateway's listener as 1,024. Beyond the limit, the largest objects
+/// are not served and get an Event.
 #[doc(alias = "limit")]
 const NAMESPACE_ROUTE_ENTRIES_MAX: u64 = 1 << 19;
 /// The entries of all namespaces in the ingress proxy. Beyond the limit, the largest objects are
@@ -17,6 +18,12 @@ const NAMESPACE_ROUTE_ENTRIES_MAX: u64 = 1 << 19;
 const PROXY_ROUTE_ENTRIES_MAX: u64 = 1 << 22;
 /// A compiled regular expression takes as much memory as this many entries.
 const HEAVY_ENTRIES: usize = 1_024;
+
+/// Matches that differ only in such conditions are tried one after the other.
+const CONDITIONAL_ENTRIES: usize = 32;
+
+/// The kinds of the Gateway API that have parts.
+const KINDS: [&str; 5] = ["Gateway", "ListenerSet", "HTTPRoute", "GRPCRoute", "TLSRoute"];
 
 /// All parts, including those that are not in the table.
 pub(crate) struct Routes {
@@ -42,88 +49,81 @@ impl Routes {
         self.parts.keys().cloned().collect()
     }
 
-    /// Sets or removes the part of a Secret, and updates those that gain or lose room by that.
-    pub(crate) fn set(&mut self, table: &mut Table, name: &str, part: Option<Part>) -> Vec<Skipped> {
+    /// Sets or removes the part of a Secret. Returns those that may have changed, or gained or lost
+    /// room by that.
+    pub(crate) fn set(&mut self, name: &str, part: Option<Part>) -> Vec<String> {
+        if self.parts.get(name) == part.as_ref() {
+            return Vec::new();
+        }
         let former = self.parts.remove(name);
         let Some(key) = part.as_ref().or(former.as_ref()).map(|part| key(name, part)) else { return Vec::new() };
         let others = self.quota.set(&key, part.as_ref().map_or(0, entries));
         self.parts.extend(part.map(|part| (name.to_owned(), part)));
-        let names = others.iter().map(|other| other.name.as_str()).chain([name]);
-        names.filter_map(|name| self.apply(table, name)).collect()
+        others.iter().map(|other| other.name.as_str()).chain([name]).map(str::to_owned).collect()
     }
 
-    fn apply(&mut self, table: &mut Table, name: &str) -> Option<Skipped> {
-        let panic = match skep_supervisor::catch(|| self.write(table, name)) {
-            Ok(skipped) => return skipped,
-            Err(panic) => panic,
-        };
-        // The table may be half updated, so it is built anew without this part.
-        let part = self.parts.remove(name);
-        *table = Table::default();
-        self.parts.keys().for_each(|other| drop(self.write(table, other)));
-        let message = format!("the ingress proxy {panic}, which is a bug in Skep");
-        part.map(|part| {
-            // Others get the room when they change.
-            self.quota.set(&key(name, &part), 0);
-            skipped(name, &part, "NodePanicked", &message)
-        })
-    }
-
-    fn write(&self, table: &mut Table, name: &str) -> Option<Skipped> {
-        match self.parts.get(name).map(|part| (part, self.quota.refusal(&key(name, part)))) {
-            Some((part, None)) => {
-                for problem in table.insert(name, part.clone()) {
-                    tracing::warn!(secret = name, problem, "ignoring a part of the routes");
-                }
-                None
-            }
-            Some((part, Some(refusal))) => {
-                table.remove(name);
-                let message = format!("spec: for its rules, hostnames and listeners, {refusal}");
-                Some(skipped(name, part, "LimitExceeded", &message))
-            }
-            None => {
-                table.remove(name);
-                None
-            }
+    /// The part of a Secret, if it has room. Otherwise a restricted one is closed.
+    pub(crate) fn served(&self, name: &str) -> Option<Part> {
+        let part = self.parts.get(name)?;
+        if self.quota.refusal(&key(name, part)).is_none() {
+            return Some(part.clone());
         }
+        let mut closed = part.is_restricted.then(|| part.clone())?;
+        closed.close();
+        Some(closed)
+    }
+
+    /// Why the part of a Secret has no room.
+    pub(crate) fn refusal(&self, name: &str) -> Option<Skipped> {
+        let refusal = self.quota.refusal(&key(name, self.parts.get(name)?))?;
+        self.skipped(name, "LimitExceeded", &format!("spec: for its rules, hostnames and listeners, {refusal}"))
+    }
+
+    /// The kind, the namespace and the name of the object of a Secret, whose name begins with the
+    /// kind.
+    pub(crate) fn labels(&self, secret: &str) -> Option<[&str; 3]> {
+        let (namespace, name) = self.parts.get(secret)?.rank.1.split_once('/')?;
+        let kind =
+            KINDS.into_iter().find(|kind| secret.split('-').next().is_some_and(|it| it.eq_ignore_ascii_case(kind)));
+        Some([kind.unwrap_or("Ingress"), namespace, name])
+    }
+
+    /// A node cannot read the object, so the UID is missing.
+    pub(crate) fn skipped(&self, secret: &str, reason: &'static str, why: &str) -> Option<Skipped> {
+        let [kind, namespace, name] = self.labels(secret)?;
+        let api_version = if kind == "Ingress" { "networking.k8s.io/v1" } else { "gateway.networking.k8s.io/v1" };
+        let [api_version, own_kind, own_namespace, own_name] =
+            [api_version, kind, namespace, name].map(|it| Some(it.to_owned()));
+        let object = ObjectReference {
+            api_version,
+            kind: own_kind,
+            namespace: own_namespace,
+            name: own_name,
+            ..Default::default()
+        };
+        Some(Skipped { object, reason, message: format!("{why}; {kind} {namespace}/{name} is not served") })
     }
 }
 
 fn key(name: &str, part: &Part) -> ObjectName {
-    ObjectName::new(part.rank.1.split('/').next().unwrap_or_default(), name)
+    ObjectName::new(part.namespace(), name)
 }
 
 fn entries(part: &Part) -> u64 {
-    let regexes = |one: &Match| {
-        let values = one.path.iter().chain(&one.headers).chain(&one.query_params);
-        values.filter(|value| value.r#type == "RegularExpression").count()
-    };
     let of_route = |route: &Route| {
-        let matches: usize = route.rules.iter().map(|rule| rule.matches.len().max(1)).sum();
-        let regexes: usize = route.rules.iter().flat_map(|rule| &rule.matches).map(regexes).sum();
+        let weight = |it: &Match| match it.method.is_none() && it.headers.is_empty() && it.query_params.is_empty() {
+            true => 1,
+            false => CONDITIONAL_ENTRIES,
+        };
+        let matches: usize = route.rules.iter().map(|rule| rule.matches.iter().map(weight).sum::<usize>().max(1)).sum();
+        let regexes: usize = route.rules.iter().flat_map(|rule| &rule.matches).map(Match::regexes).sum();
         matches * route.hostnames.len() * route.listeners.len() + regexes * HEAVY_ENTRIES
     };
-    (part.routes.iter().map(of_route).sum::<usize>() + part.certificates.len() + part.listeners.len() * HEAVY_ENTRIES)
-        as u64
-}
-
-/// The Secret's name begins with the kind. A node cannot read the object, so the UID is missing.
-fn skipped(secret: &str, part: &Part, reason: &'static str, why: &str) -> Skipped {
-    let (api_version, kind) = match secret.split('-').next() {
-        Some("httproute") => ("gateway.networking.k8s.io/v1", "HTTPRoute"),
-        Some("gateway") => ("gateway.networking.k8s.io/v1", "Gateway"),
-        _ => ("networking.k8s.io/v1", "Ingress"),
-    };
-    let (namespace, name) = part.rank.1.split_once('/').unzip();
-    let object = ObjectReference {
-        api_version: Some(api_version.to_owned()),
-        kind: Some(kind.to_owned()),
-        namespace: namespace.map(str::to_owned),
-        name: name.map(str::to_owned),
-        ..ObjectReference::default()
-    };
-    Skipped { object, reason, message: format!("{why}; {kind} {} is not served", part.rank.1) }
+    let heavy = part.listeners.len() + usize::from(part.policy.canary.is_some());
+    (part.routes.iter().map(of_route).sum::<usize>()
+        + part.certificates.len()
+        + part.backend_tls.len()
+        + heavy * HEAVY_ENTRIES) as u64
 }
 
 #[cfg(test)]
@@ -142,14 +142,17 @@ mod tests {
 
     #[test]
     fn the_largest_part_of_a_full_namespace_is_left_out_until_there_is_room() {
-        let (mut routes, mut table) = (Routes::new(), Table::default());
+        let mut routes = Routes::new();
+        let served =
+            |routes: &Routes| Vec::from_iter(routes.names().into_iter().filter(|it| routes.served(it).is_some()));
         let most = NAMESPACE_ROUTE_ENTRIES_MAX as usize / HEAVY_ENTRIES;
-        assert!(routes.set(&mut table, "httproute-1", part("a/large", "RegularExpression", most)).is_empty());
-        assert!(routes.set(&mut table, "ingress-2", part("b/other", "Exact", 1)).is_empty());
-        let skipped = routes.set(&mut table, "ingress-3", part("a/small", "Exact", 1));
-        assert!(skipped[0].message.ends_with("is 524288 in total; HTTPRoute a/large is not served"), "{skipped:?}");
-        assert_eq!(Vec::from_iter(table.names()), ["ingress-2", "ingress-3"]);
-        assert!(routes.set(&mut table, "ingress-3", None).is_empty());
-        assert_eq!(Vec::from_iter(table.names()), ["httproute-1", "ingress-2"]);
+        routes.set("httproute-1", part("a/large", "RegularExpression", most));
+        routes.set("ingress-2", part("b/other", "Exact", 1));
+        assert!(routes.set("ingress-3", part("a/small", "Exact", 1)).contains(&"httproute-1".to_owned()));
+        let skipped = routes.refusal("httproute-1").unwrap();
+        assert!(skipped.message.ends_with("is 524288 in total; HTTPRoute a/large is not served"), "{skipped:?}");
+        assert_eq!(served(&routes), ["ingress-2", "ingress-3"]);
+        assert!(routes.set("ingress-3", None).contains(&"httproute-1".to_owned()));
+        assert_eq!(served(&routes), ["httproute-1", "ingress-2"]);
     }
 }

@@ -8,8 +8,8 @@
 //! Invariants: a file lock allows one daemon per state directory. A new daemon adopts the pods, the
 //! network and the kernel's tables of the previous one.
 //!
-//! Tasks: the network's tasks, the local volume driver, the kubelet, the Gateway proxy, the Event
-//! writer, and containerd's supervisor. All end before [`run`] returns.
+//! Tasks: the network's tasks, the local volume driver, the kubelet, the ingress proxy's feeder,
+//! the Event writer, and containerd's supervisor. All end before [`run`] returns.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
@@ -46,6 +46,7 @@ pub use kube_proxy::remove_kube_proxy;
 pub use options::{Options, OutsideRuntime};
 pub use skep_bpf::{TUNNEL_PORT, Xdp};
 pub use skep_cri::CgroupDriver;
+pub use skep_ingress::{is_proxy as is_ingress_proxy, proxy_main as ingress_proxy_main};
 pub use skep_kubelet::{
     CredentialProviders, EvictionOptions, ExternalCloud, Reserved, ResourceOptions, SecurityOptions, Signal, Threshold,
     ThresholdError,
@@ -150,7 +151,12 @@ async fn serve(
     let source = EventSource { component: Some("skep-node".to_owned()), host: Some(options.name.clone()) };
     let recorder = Recorder::spawn_as(client.clone(), source, stop.clone());
     node.network.start_loops(&client, recorder.clone(), &mut watches, &mut tasks)?;
-    let proxy = skep_ingress::Options { name: options.name.clone(), addresses: options.node_ips.clone() };
+    let proxy = skep_ingress::Options {
+        addresses: options.node_ips.clone(),
+        dir: proxy_dir(&options.state_dir),
+        traces: options.traces.clone(),
+    };
+    let proxy = (options.name.clone(), proxy);
     let (api, slices, own_node) =
         (client.clone(), replica.clone(), Feed::named(&client, &mut watches.node, &options.name));
     tasks.spawn("ingress", move |stop| {
@@ -174,6 +180,19 @@ async fn serve(
     let ended = skep_kubelet::run_with(agent, client, own, stop.clone()).await.context("kubelet");
     tasks.stop().await;
     ended
+}
+
+/// The directory of the ingress proxy.
+fn proxy_dir(state_dir: &Path) -> PathBuf {
+    state_dir.join("proxy")
+}
+
+/// Ends the node's ingress proxy, if one runs, after its requests in progress.
+///
+/// # Errors
+/// Its directory cannot be read.
+pub fn stop_ingress_proxy(state_dir: &Path) -> std::io::Result<()> {
+    skep_ingress::stop_proxy(&proxy_dir(state_dir))
 }
 
 /// The directory of local volumes.
@@ -241,8 +260,8 @@ pub fn clean(state_dir: &Path, name: &str) -> Result<()> {
     skep_bpf::detach_all(&skep_bpf::pin_dir(name)).context("detach the datapath")?;
     skep_localvolume::remove_devices(&volumes_dir(state_dir)).context("remove the volumes' loop devices")?;
     host_paths::release(state_dir, Path::new("/"))?;
-    for part in ["run", "cni", "dns", "pods", "logs", "plugins", "plugins_registry", "device-plugins", "pod-resources"]
-    {
+    let plugins = ["plugins", "plugins_registry", "device-plugins", "pod-resources"];
+    for part in ["run", "cni", "dns", "proxy", "pods", "logs"].into_iter().chain(plugins) {
         let path = state_dir.join(part);
         skep_cri::remove_tree(&path).with_context(|| format!("remove {}", path.display()))?;
     }

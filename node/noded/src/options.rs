@@ -85,6 +85,8 @@ pub struct Options {
     pub failsafe_ports: Vec<u16>,
     /// Where flows are exported.
     pub flow_export: FlowExport,
+    /// The `TracingConfiguration` for the ingress proxy.
+    pub traces: Option<PathBuf>,
     /// How packets from outside reach backends on other hosts.
     pub xdp: Xdp,
     /// Where connections to Services are translated, for pods that do not choose.
@@ -155,6 +157,7 @@ impl Default for Options {
             encryption: Encryption::None,
             failsafe_ports: Vec::new(),
             flow_export: FlowExport::default(),
+            traces: None,
             xdp: Xdp::default(),
             service_translation: ServiceTranslation::default(),
             netkit: false,

@@ -23,7 +23,8 @@ const NEEDS: [Need; 5] = [
                 | binary_id(skep-kubelet::kubelet) | package(skep-raft) & test(/^disk_full::|disk_is_full/) \
                 | package(skep-kubelet) & test(/^volume::(mount|subpath)::/) | test(mounts_are_not_entered) \
                 | test(a_file_becomes_a_device_that_can_grow) | binary_id(skep-dns::restarts) \
-                | package(skep-dns) & test(/::coredns::clients::/) | test(mount_one_bpffs)",
+                | package(skep-dns) & test(/::coredns::clients::/) | test(mount_one_bpffs) \
+                | binary_id(skep-proxy::proxy)",
         is_met: || nix::unistd::geteuid().is_root(),
         in_ci: true,
     },

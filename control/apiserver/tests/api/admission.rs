@@ -426,12 +426,12 @@ async fn ignored_fields_cause_warnings() {
     let class = json!({"metadata": {"name": "nginx"}, "spec": {"controller": "k8s.io/ingress-nginx"}});
     assert_eq!(server.json("POST", "/apis/networking.k8s.io/v1/ingressclasses", &class).await.0, 201);
     let (ingresses, key) =
-        ("/apis/networking.k8s.io/v1/namespaces/default/ingresses", "nginx.ingress.kubernetes.io/auth-url");
+        ("/apis/networking.k8s.io/v1/namespaces/default/ingresses", "nginx.ingress.kubernetes.io/mirror-target");
     let ignored = format!("metadata.annotations[{key}]: ignored by Skep's ingress proxy");
     for (class, expected) in [("skep", vec![ignored]), ("nginx", Vec::new())] {
         let spec =
             json!({"ingressClassName": class, "defaultBackend": {"service": {"name": "s", "port": {"number": 80}}}});
-        let ingress = json!({"metadata": {"name": class, "annotations": {key: "http://auth"}}, "spec": spec});
+        let ingress = json!({"metadata": {"name": class, "annotations": {key: "http://copy"}}, "spec": spec});
         assert_eq!(server.warnings("POST", ingresses, JSON, &ingress).await, (201, expected));
     }
     let label = json!({"metadata": {"labels": {"a": "b"}}});

@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use kube::core::{ClusterResourceScope, NamespaceResourceScope};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skep_httproute::{Filter, Match};
+use skep_httproute::{Filter, ValueMatch};
 
 use crate::objects::ObjectKey;
 
@@ -47,17 +47,18 @@ macro_rules! kind {
 
 kind!(GatewayClass, ClassSpec, "v1", "gatewayclasses", ClusterResourceScope);
 kind!(Gateway, GatewaySpec, "v1", "gateways", NamespaceResourceScope);
-kind!(HTTPRoute, RouteSpec, "v1", "httproutes", NamespaceResourceScope);
+kind!(ListenerSet, SetSpec, "v1", "listenersets", NamespaceResourceScope);
+kind!(BackendTLSPolicy, PolicySpec, "v1", "backendtlspolicies", NamespaceResourceScope);
 // The version that all releases of the CRDs serve.
 kind!(ReferenceGrant, GrantSpec, "v1beta1", "referencegrants", NamespaceResourceScope);
 
 macro_rules! structs {
-    ($($(#[$doc:meta])* $name:ident { $($field:ident: $type:ty),+ $(,)? })+) => {$(
+    ($($(#[$doc:meta])* $name:ident { $($(#[$attribute:meta])* $field:ident: $type:ty),+ $(,)? })+) => {$(
         $(#[$doc])*
         #[derive(Clone, Debug, Default, Serialize, Deserialize)]
         #[serde(default, rename_all = "camelCase")]
         pub(super) struct $name {
-            $(pub(super) $field: $type,)+
+            $($(#[$attribute])* pub(super) $field: $type,)+
         }
     )+};
 }
@@ -70,8 +71,26 @@ structs! {
         listeners: Vec<Listener>,
         addresses: Vec<Address>,
         infrastructure: Infrastructure,
-        tls: BTreeMap<String, Value>,
+        allowed_listeners: Allowed,
+        tls: GatewayTls,
     }
+    GatewayTls { frontend: FrontendTls, backend: BackendIdentity }
+    FrontendTls { default: PortTls, per_port: Vec<PerPort> }
+    PerPort { port: u16, tls: PortTls }
+    PortTls { validation: Option<Validation> }
+    BackendIdentity { client_certificate_ref: Option<Reference> }
+    /// For the certificates of clients or of backends. Each uses a subset of these fields.
+    Validation {
+        ca_certificate_refs: Vec<Reference>,
+        mode: String,
+        #[serde(rename = "wellKnownCACertificates")]
+        well_known_ca_certificates: String,
+        hostname: String,
+        subject_alt_names: Vec<AltName>,
+    }
+    AltName { hostname: Option<String>, uri: Option<String> }
+    SetSpec { parent_ref: Reference, listeners: Vec<Listener> }
+    PolicySpec { target_refs: Vec<Reference>, validation: Validation }
     Address { r#type: String, value: String }
     Infrastructure {
         labels: BTreeMap<String, String>,
@@ -84,14 +103,21 @@ structs! {
         port: u16,
         protocol: String,
         tls: ListenerTls,
-        allowed_routes: AllowedRoutes,
+        allowed_routes: Allowed,
     }
     ListenerTls { mode: String, certificate_refs: Vec<Reference> }
-    AllowedRoutes { namespaces: RouteNamespaces, kinds: Vec<Reference> }
-    RouteNamespaces { from: String, selector: Option<LabelSelector> }
+    Allowed { namespaces: Namespaces, kinds: Vec<Reference> }
+    Namespaces { from: String, selector: Option<LabelSelector> }
 
+    /// Any route. Each kind uses a subset of the fields.
+    Route { metadata: ObjectMeta, spec: RouteSpec, status: Value }
     RouteSpec { parent_refs: Vec<Reference>, hostnames: Vec<String>, rules: Vec<RouteRule> }
-    RouteRule { matches: Vec<Match>, filters: Vec<Filter>, backend_refs: Vec<Reference>, timeouts: Timeouts }
+    RouteRule { matches: Vec<RouteMatch>, filters: Vec<RouteFilter>, backend_refs: Vec<Reference>, timeouts: Timeouts }
+    /// `method` is a string for HTTP, and an object for gRPC.
+    RouteMatch { path: Option<ValueMatch>, headers: Vec<ValueMatch>, query_params: Vec<ValueMatch>, method: Value }
+    RouteFilter { #[serde(flatten)] filter: Filter, request_mirror: Option<Mirror> }
+    Mirror { backend_ref: Reference, percent: Option<u32>, fraction: Option<Fraction> }
+    Fraction { numerator: u32, denominator: Option<u32> }
     Timeouts { request: Option<String>, backend_request: Option<String> }
 
     GrantSpec { from: Vec<Reference>, to: Vec<Reference> }
@@ -105,7 +131,7 @@ structs! {
         section_name: Option<String>,
         port: Option<u16>,
         weight: u32,
-        filters: Vec<Filter>,
+        filters: Vec<RouteFilter>,
     }
 }
 
@@ -117,5 +143,18 @@ impl Reference {
     /// The key of the referenced object, for a reference in this namespace.
     pub(super) fn key(&self, namespace: &str) -> ObjectKey {
         ObjectKey::new(self.namespace.as_deref().unwrap_or(namespace), &self.name)
+    }
+}
+
+impl RouteRule {
+    /// Its filters, and those of its backends.
+    pub(super) fn all_filters(&self) -> impl Iterator<Item = &RouteFilter> {
+        self.filters.iter().chain(self.backend_refs.iter().flat_map(|backend| &backend.filters))
+    }
+
+    /// Its backends and mirrors.
+    pub(super) fn references(&self) -> impl Iterator<Item = &Reference> {
+        let mirrors = self.all_filters().filter_map(|filter| filter.request_mirror.as_ref());
+        self.backend_refs.iter().chain(mirrors.map(|mirror| &mirror.backend_ref))
     }
 }

@@ -1,4 +1,4 @@
-//! Limits the translated size of one Ingress, Gateway or HTTPRoute.
+//! Limits the translated size of one Ingress, Gateway or route.
 
 use std::collections::HashMap;
 
@@ -9,15 +9,20 @@ use super::caches::Caches;
 use super::condition::Problem;
 use crate::objects::ObjectKey;
 
-/// The translated rules, hosts and certificates of one Ingress, Gateway or HTTPRoute. Entries
+/// The translated rules, hosts and certificates of one Ingress, Gateway or route. Entries
 /// beyond the limit are not served, and an Event or a condition names the first one.
 #[doc(alias = "limit")]
 pub(super) const ROUTES_BYTES_MAX: usize = 896 << 10;
+
+/// The regular expressions of one Ingress or route. Rules with further ones are not served.
+#[doc(alias = "limit")]
+const REGEXES_MAX: usize = 500;
 
 /// The bytes that an object's part has used. After the first item that does not fit, all fail.
 #[derive(Default)]
 pub(super) struct Budget {
     used: usize,
+    regexes: usize,
 }
 
 impl Budget {
@@ -29,11 +34,23 @@ impl Budget {
         self.check()
     }
 
+    /// Call it before they are compiled.
+    pub(super) fn spend_regexes(&mut self, count: usize) -> Result<(), Problem> {
+        self.regexes += count;
+        if count > 0 && self.regexes > REGEXES_MAX {
+            return Err(Problem::new(
+                "LimitExceeded",
+                format!("more than {REGEXES_MAX} regular expressions; split this object"),
+            ));
+        }
+        self.check()
+    }
+
     pub(super) fn is_spent(&self) -> bool {
         self.used > ROUTES_BYTES_MAX
     }
 
-    fn check(&self) -> Result<(), Problem> {
+    pub(super) fn check(&self) -> Result<(), Problem> {
         if self.is_spent() {
             let message = format!("rules, hosts and certificates exceed {ROUTES_BYTES_MAX} bytes; split this object");
             return Err(Problem::new("LimitExceeded", message));

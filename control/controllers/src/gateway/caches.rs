@@ -2,17 +2,20 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Namespace, Node, Secret, Service, ServicePort};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use k8s_openapi::api::rbac::v1::RoleBinding;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use skep_httproute::{Certificate, Target, certified_key};
-use skep_informer::{Index, Informers};
+use kube::ResourceExt as _;
+use skep_httproute::{Certificate, certified_key, trust_anchors};
+use skep_informer::{Index, Informer, Informers};
+use tokio::sync::OnceCell;
 
-use super::api::{GROUP, Gateway, GatewayClass, HTTPRoute, Reference, ReferenceGrant};
+use super::api::{BackendTLSPolicy, GROUP, Gateway, GatewayClass, Listener, ListenerSet, Reference, ReferenceGrant};
 use super::condition::Problem;
 use super::key::Key;
+use super::routes::Routes;
 use super::{GATEWAY_CONTROLLER, hosts, ingress};
 use crate::loadbalancer::LoadBalancerIPPool;
 use crate::objects::{ObjectKey, Objects, namespace};
@@ -22,10 +25,19 @@ const OWN: &str = "metadata.namespace=skep-ingress";
 /// The index key of all Services that this controller created.
 pub(super) const MADE: &str = "";
 
+/// The CA bundles of one BackendTLSPolicy, or of one port of a Gateway. Further ones are not used.
+#[doc(alias = "limit")]
+const BUNDLES_BYTES_MAX: usize = 384 << 10;
+/// The index key of the Gateways and Ingresses that need [`Caches::bundles`] and
+/// [`Caches::passwords`].
+pub(super) const ON_DEMAND: &str = "*";
+
 pub(super) struct Caches {
     pub(super) classes: Objects<GatewayClass>,
     pub(super) gateways: Objects<Gateway>,
-    pub(super) routes: Objects<HTTPRoute>,
+    pub(super) sets: Objects<ListenerSet>,
+    pub(super) routes: Routes,
+    pub(super) policies: Objects<BackendTLSPolicy>,
     pub(super) grants: Objects<ReferenceGrant>,
     pub(super) pools: Objects<LoadBalancerIPPool>,
     pub(super) ingress_classes: Objects<IngressClass>,
@@ -39,13 +51,19 @@ pub(super) struct Caches {
     pub(super) certificates: Objects<Secret>,
     pub(super) parts: Objects<Secret>,
     pub(super) bindings: Objects<RoleBinding>,
-    /// The next three are indexed by reference, as `Kind/namespace/name` or `Kind/name`.
+    /// All ConfigMaps and opaque Secrets. Each is watched from the first reference to one.
+    pub(super) bundles: OnceCell<Informer<ConfigMap>>,
+    pub(super) passwords: OnceCell<Informer<Secret>>,
+    /// The next four are indexed by reference, as `Kind/namespace/name` or `Kind/name`.
     pub(super) gateways_using: Index<Gateway>,
-    pub(super) routes_using: Index<HTTPRoute>,
+    pub(super) sets_using: Index<ListenerSet>,
+    pub(super) policies_using: Index<BackendTLSPolicy>,
     pub(super) ingresses_using: Index<Ingress>,
     /// The next two are indexed by source key.
     pub(super) services_made: Index<Service>,
     pub(super) slices_made: Index<EndpointSlice>,
+    /// By the key of their Service.
+    pub(super) slices_of: Index<EndpointSlice>,
     /// The parts of Ingresses, by the hosts that they own.
     pub(super) parts_owning: Index<Secret>,
 }
@@ -53,14 +71,20 @@ pub(super) struct Caches {
 impl Caches {
     /// Custom resources use the `own` informers, because their CRDs may be missing.
     pub(super) fn new(shared: &Informers, own: &Informers) -> Self {
-        let (gateways, routes) = (Objects::<Gateway>::namespaced(own), Objects::<HTTPRoute>::namespaced(own));
+        let (gateways, sets) = (Objects::<Gateway>::namespaced(own), Objects::<ListenerSet>::namespaced(own));
+        let policies = Objects::<BackendTLSPolicy>::namespaced(own);
         let (services, slices) = (Objects::<Service>::namespaced(shared), Objects::<EndpointSlice>::namespaced(shared));
         let ingresses = Objects::<Ingress>::namespaced(shared);
         let parts = Objects::<Secret>::selected(shared, OWN);
         Self {
             parts_owning: parts.informer().index("hosts", hosts::owned),
             gateways_using: gateways.informer().index("uses", gateway_uses),
-            routes_using: routes.informer().index("uses", route_uses),
+            sets_using: sets.informer().index("uses", set_uses),
+            policies_using: policies.informer().index("uses", policy_uses),
+            slices_of: slices.informer().index("any service", |slice| Vec::from_iter(service_of(slice))),
+            routes: Routes::new(own),
+            bundles: OnceCell::new(),
+            passwords: OnceCell::new(),
             ingresses_using: ingresses.informer().index("uses", ingress::uses),
             services_made: services.informer().index("gateway", |service| {
                 Key::of(&service.metadata).map_or_else(Vec::new, |key| vec![key.to_string(), MADE.to_owned()])
@@ -78,7 +102,8 @@ impl Caches {
             certificates: Objects::selected(shared, "type=kubernetes.io/tls"),
             bindings: Objects::selected(shared, OWN),
             gateways,
-            routes,
+            sets,
+            policies,
             ingresses,
             parts,
             services,
@@ -123,31 +148,51 @@ impl Caches {
         Ok(Certificate { hosts: Vec::new(), chain, key })
     }
 
-    /// The port of a Service with this number, or else with this name.
-    pub(super) fn target(&self, key: &ObjectKey, number: Option<i32>, name: Option<&str>) -> Result<Target, Problem> {
-        let problem = |why: &str| Problem::new("BackendNotFound", format!("Service {key} {why}"));
-        let service = self.services.get(key);
-        let spec =
-            service.as_ref().and_then(|service| service.spec.as_ref()).ok_or_else(|| problem("does not exist"))?;
-        if spec.type_.as_deref() == Some("ExternalName") {
-            return Err(problem("has the type ExternalName, which is not supported"));
-        }
-        let is_wanted = |port: &&ServicePort| {
-            matches!(port.protocol.as_deref(), None | Some("TCP"))
-                && number.map_or(name.is_some() && port.name.as_deref() == name, |number| port.port == number)
+    /// The PEM of the usable CA bundles, and the first problem. `invalid_kind` is the reason for a
+    /// reference that is not to a ConfigMap.
+    pub(super) fn bundle(
+        &self,
+        kind: &str,
+        namespace: &str,
+        references: &[Reference],
+        invalid_kind: &'static str,
+    ) -> (String, Option<Problem>) {
+        let mut read = 0;
+        let mut load = |reference: &Reference| {
+            if !reference.is("", "ConfigMap") {
+                return Err(Problem::new(
+                    invalid_kind,
+                    format!("the kind is {}, but must be ConfigMap", reference.kind),
+                ));
+            }
+            let key = self.permitted(kind, namespace, reference)?;
+            let map = self.bundles.get().and_then(|all| all.get(&key.namespace, &key.name));
+            let pem = map.and_then(|map| map.data.as_ref()?.get("ca.crt").cloned());
+            read += pem.as_ref().map_or(0, String::len);
+            if read > BUNDLES_BYTES_MAX {
+                return Err(Problem::new(
+                    "InvalidCACertificateRef",
+                    format!("the bundles exceed {BUNDLES_BYTES_MAX} bytes"),
+                ));
+            }
+            let message = || format!("ConfigMap {key} does not exist, or has no PEM certificate in ca.crt");
+            pem.filter(|pem| trust_anchors(pem).is_some())
+                .ok_or_else(|| Problem::new("InvalidCACertificateRef", message()))
         };
-        let port = spec.ports.iter().flatten().find(is_wanted).ok_or_else(|| {
-            let wanted = number.map_or_else(|| name.unwrap_or_default().to_owned(), |number| number.to_string());
-            problem(&format!("has no TCP port {wanted}"))
-        })?;
-        let protocol = port.app_protocol.as_deref().unwrap_or_default();
-        if matches!(protocol, "https" | "kubernetes.io/wss") {
-            let message = format!("Service {key} has the appProtocol {protocol}, but TLS to backends is not supported");
-            return Err(Problem::new("UnsupportedProtocol", message));
+        let (mut bundle, mut problem) = (String::new(), None);
+        for (index, reference) in references.iter().enumerate() {
+            match load(reference) {
+                Ok(pem) => bundle.extend([&pem, "\n"]),
+                Err(new) => problem = problem.or(Some(new.at(format!("caCertificateRefs[{index}]")))),
+            }
         }
-        let h2c = protocol == "kubernetes.io/h2c";
-        Ok(Target { service: key.to_string(), port: port.name.clone().unwrap_or_default(), h2c })
+        (bundle, problem)
     }
+}
+
+/// The key of a slice's Service.
+pub(super) fn service_of(slice: &EndpointSlice) -> Option<String> {
+    slice.labels().get("kubernetes.io/service-name").map(|name| format!("{}/{name}", namespace(slice)))
 }
 
 /// The rank of an object's part.
@@ -158,18 +203,33 @@ pub(super) fn rank(object: &ObjectMeta) -> (i64, String) {
 }
 
 /// The index keys of the object and of the grants that apply to it.
-fn index_keys(reference: &Reference, namespace: &str) -> [String; 2] {
+pub(super) fn index_keys(reference: &Reference, namespace: &str) -> [String; 2] {
     let key = reference.key(namespace);
     [format!("{}/{key}", reference.kind), format!("ReferenceGrant/{}", key.namespace)]
 }
 
-fn gateway_uses(gateway: &Gateway) -> Vec<String> {
-    let secrets = gateway.spec.listeners.iter().flat_map(|listener| &listener.tls.certificate_refs);
-    let secrets = secrets.flat_map(|secret| index_keys(secret, namespace(gateway)));
-    secrets.chain([format!("GatewayClass/{}", gateway.spec.gateway_class_name)]).collect()
+fn secrets(listeners: &[Listener]) -> impl Iterator<Item = &Reference> {
+    listeners.iter().flat_map(|listener| &listener.tls.certificate_refs)
 }
 
-fn route_uses(route: &HTTPRoute) -> Vec<String> {
-    let backends = route.spec.rules.iter().flat_map(|rule| &rule.backend_refs);
-    backends.chain(&route.spec.parent_refs).flat_map(|reference| index_keys(reference, namespace(route))).collect()
+fn gateway_uses(gateway: &Gateway) -> Vec<String> {
+    let tls = &gateway.spec.tls;
+    let validations =
+        tls.frontend.per_port.iter().flat_map(|it| &it.tls.validation).chain(&tls.frontend.default.validation);
+    let bundles = Vec::from_iter(validations.flat_map(|validation| &validation.ca_certificate_refs));
+    let own = [format!("GatewayClass/{}", gateway.spec.gateway_class_name)].into_iter();
+    let own = own.chain((!bundles.is_empty()).then(|| ON_DEMAND.to_owned()));
+    let references = secrets(&gateway.spec.listeners).chain(bundles).chain(&tls.backend.client_certificate_ref);
+    references.flat_map(|reference| index_keys(reference, namespace(gateway))).chain(own).collect()
+}
+
+fn set_uses(set: &ListenerSet) -> Vec<String> {
+    let references = secrets(&set.spec.listeners).chain([&set.spec.parent_ref]);
+    references.flat_map(|reference| index_keys(reference, namespace(set))).collect()
+}
+
+fn policy_uses(policy: &BackendTLSPolicy) -> Vec<String> {
+    let references = policy.spec.target_refs.iter().chain(&policy.spec.validation.ca_certificate_refs);
+    let keys = references.map(|reference| format!("{}/{}/{}", reference.kind, namespace(policy), reference.name));
+    keys.chain([ON_DEMAND.to_owned()]).collect()
 }

@@ -3,6 +3,8 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+use super::GATEWAY_CONTROLLER;
+
 /// Why something is not served.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Problem {
@@ -60,4 +62,26 @@ impl Conditions<'_> {
 /// The items of a list that may be missing.
 pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
+}
+
+/// The condition of a type, in an object that has a list of them.
+pub(super) fn find<'a>(holder: &'a Value, kind: &str) -> &'a Value {
+    items(&holder["conditions"]).find(|one| one["type"] == kind).unwrap_or(&Value::Null)
+}
+
+pub(super) fn holds(holder: &Value, kind: &str) -> bool {
+    find(holder, kind)["status"] == "True"
+}
+
+/// Whether an entry of `parents` or `ancestors` is this controller's.
+pub(super) fn is_own(entry: &Value) -> bool {
+    entry["controllerName"] == GATEWAY_CONTROLLER
+}
+
+/// The status with these own entries in its list `field`, unless it is up to date. Other
+/// controllers also have entries, and may order them differently.
+pub(super) fn with_entries(status: &Value, field: &str, mut own: Vec<Value>, entries_max: usize) -> Option<Value> {
+    let (held, others): (Vec<Value>, Vec<Value>) = items(&status[field]).cloned().partition(is_own);
+    own.truncate(entries_max.saturating_sub(others.len()));
+    (held != own).then(|| json!({field: ([others, own].concat())}))
 }

@@ -1,4 +1,4 @@
-//! The LoadBalancer Service in front of the proxies, and its EndpointSlices.
+//! The LoadBalancer Service of a Gateway or of all Ingresses, and its EndpointSlices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,9 +8,11 @@ use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::ResourceExt as _;
+use skep_balancing::{WEIGHTS, format_weights};
 use skep_httproute::{NAMESPACE, Socket};
 
 use super::caches::{Caches, MADE};
+use super::forwarding::Endpoints;
 use super::key::Key;
 use super::proxies;
 use super::write::{Change, Write};
@@ -22,13 +24,25 @@ use crate::owner::controller_reference;
 
 /// The annotation that lists the label and annotation keys that this controller set.
 const KEYS: &str = "ingress.skep.io/keys";
+/// The annotation of a Service with ports that lead to no proxy.
+const FORWARDS: &str = "ingress.skep.io/forwards";
+/// The endpoints of all TCPRoutes and UDPRoutes of one Gateway, in equal shares for its ports.
+/// Further ones get no traffic.
+#[doc(alias = "limit")]
+const FORWARDED_ENDPOINTS_MAX: usize = 20_000;
+/// One for each backend of a route, and each address family.
+const TARGET_PORTS_MAX: usize = 32;
+const SLICE_ENDPOINTS_MAX: usize = 100;
 /// Only these ports are opened on node addresses. The host may use the others.
 const WEB_PORTS: [u16; 2] = [80, 443];
 
 /// The desired state of the Service.
 #[derive(Default)]
 pub(super) struct Exposure {
+    /// The ports that lead to the proxies.
     pub(super) sockets: BTreeSet<Socket>,
+    /// The ports that lead to backends, each with its protocol.
+    pub(super) forwarded: BTreeMap<(u16, &'static str), Endpoints>,
     pub(super) owner: Option<OwnerReference>,
     pub(super) labels: BTreeMap<String, String>,
     pub(super) annotations: BTreeMap<String, String>,
@@ -76,11 +90,14 @@ pub(super) fn is_served(caches: &Caches, socket: &Socket) -> bool {
         .any(|node| is_ready(node) && proxies::report(node).contains_key(&socket.to_string()))
 }
 
-/// Without sockets, there is no Service.
+/// Without ports, there is no Service.
 pub(super) fn plan(caches: &Caches, key: &Key, exposure: &Exposure) -> Vec<Write> {
     let (held, nodes) = (held_service(caches, key), proxies::current(caches));
     let mut slices = match &held {
-        Some(service) => nodes.iter().flat_map(|node| slices(key, service, node, &exposure.sockets)).collect(),
+        Some(service) => {
+            let proxies = nodes.iter().flat_map(|node| proxy_slices(key, service, node, &exposure.sockets));
+            proxies.chain(backend_slices(key, service, exposure)).map(|slice| (slice.name_any(), slice)).collect()
+        }
         None => BTreeMap::new(),
     };
     let is_balanced = held.as_ref().is_some_and(|service| !balancer_addresses(service).is_empty());
@@ -88,10 +105,11 @@ pub(super) fn plan(caches: &Caches, key: &Key, exposure: &Exposure) -> Vec<Write
     let ready = endpoints.filter(|endpoint| endpoint.conditions.as_ref().is_some_and(|it| it.ready == Some(true)));
     let mut external: BTreeSet<String> = ready.flat_map(|endpoint| endpoint.addresses.clone()).collect();
     let is_pooled = is_pooled(caches, held.as_deref().unwrap_or(&service(key, exposure, BTreeSet::new())));
-    if is_balanced || is_pooled || !may_use_node_addresses(caches, key, &nodes, &exposure.sockets) {
+    let is_forwarding = !exposure.forwarded.is_empty();
+    if is_balanced || is_pooled || is_forwarding || !may_use_node_addresses(caches, key, &nodes, &exposure.sockets) {
         external.clear();
     }
-    let wanted = (!exposure.sockets.is_empty()).then(|| service(key, exposure, external));
+    let wanted = (is_forwarding || !exposure.sockets.is_empty()).then(|| service(key, exposure, external));
     let mut writes = Vec::new();
     for held in caches.slices_made.get(&key.to_string()) {
         if namespace(held.as_ref()) == service_key(key).namespace {
@@ -99,6 +117,8 @@ pub(super) fn plan(caches: &Caches, key: &Key, exposure: &Exposure) -> Vec<Write
             let change = Change::plan(Some(held), wanted, |wanted, held| {
                 (held.endpoints, held.ports) = (wanted.endpoints, wanted.ports);
                 held.metadata.owner_references = wanted.metadata.owner_references;
+                held.annotations_mut().remove(WEIGHTS);
+                held.annotations_mut().extend(wanted.metadata.annotations.unwrap_or_default());
             });
             writes.extend(change.map(Write::Slice));
         }
@@ -122,25 +142,32 @@ fn may_use_node_addresses(caches: &Caches, key: &Key, nodes: &[Arc<Node>], socke
         && !caches.services_made.get(MADE).iter().any(has_same_port)
 }
 
-fn port_name(socket: &Socket) -> Option<String> {
-    Some(format!("port-{}", socket.port))
+fn port_name(port: u16, protocol: &str) -> Option<String> {
+    Some(if protocol == "UDP" { format!("udp-{port}") } else { format!("port-{port}") })
 }
 
 fn service(key: &Key, exposure: &Exposure, external: BTreeSet<String>) -> Service {
-    let mut metadata = key.mark(&service_key(key));
-    let keys: Vec<&str> = exposure.labels.keys().chain(exposure.annotations.keys()).map(String::as_str).collect();
+    let (mut metadata, is_forwarding) = (key.mark(&service_key(key)), !exposure.forwarded.is_empty());
     let mut annotations = exposure.annotations.clone();
-    annotations.extend(metadata.annotations.take().into_iter().flatten().chain([(KEYS.to_owned(), keys.join(","))]));
+    annotations.extend(is_forwarding.then(|| (FORWARDS.to_owned(), "true".to_owned())));
+    let keys = exposure.labels.keys().chain(annotations.keys()).map(String::as_str).collect::<Vec<_>>().join(",");
+    annotations.extend(metadata.annotations.take().into_iter().flatten().chain([(KEYS.to_owned(), keys)]));
     (metadata.annotations, metadata.labels) = (Some(annotations), Some(exposure.labels.clone()));
     metadata.owner_references = exposure.owner.clone().map(|owner| vec![owner]);
-    let port =
-        |socket: &Socket| ServicePort { name: port_name(socket), port: socket.port.into(), ..Default::default() };
+    let ports = exposure.sockets.iter().map(|socket| (socket.port, "TCP")).chain(exposure.forwarded.keys().copied());
+    let port = |(port, protocol): (u16, &str)| ServicePort {
+        name: port_name(port, protocol),
+        port: port.into(),
+        protocol: Some(protocol.to_owned()),
+        ..ServicePort::default()
+    };
     let spec = ServiceSpec {
         type_: Some("LoadBalancer".to_owned()),
-        // Preserves the client IP.
-        external_traffic_policy: Some("Local".to_owned()),
+        // Local preserves the client IP. But it would ignore weights, and the backends of each port
+        // are on other nodes.
+        external_traffic_policy: Some(if is_forwarding { "Cluster" } else { "Local" }.to_owned()),
         ip_family_policy: Some("PreferDualStack".to_owned()),
-        ports: Some(exposure.sockets.iter().map(port).collect()),
+        ports: Some(ports.map(port).collect()),
         external_ips: (!external.is_empty()).then(|| external.into_iter().collect()),
         ..ServiceSpec::default()
     };
@@ -150,6 +177,7 @@ fn service(key: &Key, exposure: &Exposure, external: BTreeSet<String>) -> Servic
 /// Preserves the node ports and an administrator's changes.
 fn copy_service(wanted: Service, held: &mut Service) {
     let former = held.annotations().get(KEYS).cloned().unwrap_or_default();
+    let owns_policy = [&wanted, &*held].iter().any(|service| service.annotations().contains_key(FORWARDS));
     let Service { metadata, spec, .. } = wanted;
     let maps = [(&mut held.metadata.labels, metadata.labels), (&mut held.metadata.annotations, metadata.annotations)];
     for (map, new) in maps {
@@ -162,36 +190,78 @@ fn copy_service(wanted: Service, held: &mut Service) {
     let same = |port: ServicePort| former.iter().find(|held| held.name == port.name).cloned().unwrap_or(port);
     held.ports = wanted.ports.map(|ports| ports.into_iter().map(same).collect());
     held.external_ips = wanted.external_ips;
+    if owns_policy {
+        held.external_traffic_policy = wanted.external_traffic_policy;
+    }
 }
 
 /// One slice for each address of a node, since each has other ports.
-fn slices(key: &Key, service: &Service, node: &Node, sockets: &BTreeSet<Socket>) -> BTreeMap<String, EndpointSlice> {
+fn proxy_slices(key: &Key, service: &Service, node: &Node, sockets: &BTreeSet<Socket>) -> Vec<EndpointSlice> {
     let (report, mut ports) = (proxies::report(node), BTreeMap::<IpAddr, Vec<EndpointPort>>::new());
     for socket in sockets {
         for address in report.get(&socket.to_string()).into_iter().flatten() {
-            let (name, port, protocol) = (port_name(socket), Some(address.port().into()), Some("TCP".to_owned()));
-            ports.entry(address.ip()).or_default().push(EndpointPort { name, port, protocol, app_protocol: None });
+            ports.entry(address.ip()).or_default().push(slice_port((socket.port, "TCP"), address.port()));
         }
     }
     let slice = |(ip, ports): (IpAddr, Vec<EndpointPort>)| {
-        let own = format!("{}-{}", name(service), name_hash(format!("{} {ip}", name(node)).as_bytes(), 0));
-        let mut metadata = key.mark(&ObjectKey::new(namespace(service), &own));
-        metadata.owner_references =
-            Some(vec![OwnerReference { block_owner_deletion: None, ..controller_reference(service) }]);
-        let labels = [
-            ("kubernetes.io/service-name", name(service)),
-            ("endpointslice.kubernetes.io/managed-by", "ingress.skep.io"),
-        ];
-        metadata.labels = Some(labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
-        let ready = Some(is_ready(node));
-        let endpoint = Endpoint {
-            addresses: vec![ip.to_string()],
-            conditions: Some(EndpointConditions { ready, serving: ready, terminating: Some(false) }),
-            node_name: node.metadata.name.clone(),
-            ..Endpoint::default()
-        };
-        let address_type = if ip.is_ipv4() { "IPv4" } else { "IPv6" }.to_owned();
-        (own, EndpointSlice { metadata, address_type, endpoints: Some(vec![endpoint]), ports: Some(ports) })
+        let endpoints = vec![endpoint(ip, is_ready(node), node.metadata.name.clone())];
+        slice(key, service, &format!("{} {ip}", name(node)), ip.is_ipv4(), ports, endpoints)
     };
     ports.into_iter().map(slice).collect()
+}
+
+/// The slices of each forwarded port, by address family and target port.
+fn backend_slices(key: &Key, service: &Service, exposure: &Exposure) -> Vec<EndpointSlice> {
+    let share = FORWARDED_ENDPOINTS_MAX / exposure.forwarded.len().max(1);
+    let groups = exposure.forwarded.iter().flat_map(|(port, endpoints)| {
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for (address, (weight, node)) in endpoints.iter().take(share) {
+            let group = groups.entry((*port, address.is_ipv4(), address.port())).or_default();
+            group.push((endpoint(address.ip(), true, node.clone()), *weight));
+        }
+        groups.into_iter().take(TARGET_PORTS_MAX)
+    });
+    let mut slices = Vec::new();
+    for ((port, is_ipv4, target), group) in groups {
+        for (number, chunk) in group.chunks(SLICE_ENDPOINTS_MAX).enumerate() {
+            let (id, ports) =
+                (format!("{} {} {is_ipv4} {target} {number}", port.0, port.1), vec![slice_port(port, target)]);
+            let mut slice = slice(key, service, &id, is_ipv4, ports, chunk.iter().map(|it| it.0.clone()).collect());
+            let weights =
+                format_weights(chunk.iter().map(|(endpoint, weight)| (endpoint.addresses[0].as_str(), *weight)));
+            slice.annotations_mut().extend(weights.map(|weights| (WEIGHTS.to_owned(), weights)));
+            slices.push(slice);
+        }
+    }
+    slices
+}
+
+fn slice_port((port, protocol): (u16, &str), target: u16) -> EndpointPort {
+    let (name, protocol) = (port_name(port, protocol), Some(protocol.to_owned()));
+    EndpointPort { name, port: Some(target.into()), protocol, app_protocol: None }
+}
+
+fn endpoint(ip: IpAddr, is_ready: bool, node_name: Option<String>) -> Endpoint {
+    let conditions = EndpointConditions { ready: Some(is_ready), serving: Some(is_ready), terminating: Some(false) };
+    Endpoint { addresses: vec![ip.to_string()], conditions: Some(conditions), node_name, ..Endpoint::default() }
+}
+
+/// `id` tells it from the Service's other slices.
+fn slice(
+    key: &Key,
+    service: &Service,
+    id: &str,
+    is_ipv4: bool,
+    ports: Vec<EndpointPort>,
+    endpoints: Vec<Endpoint>,
+) -> EndpointSlice {
+    let own = format!("{}-{}", name(service), name_hash(id.as_bytes(), 0));
+    let mut metadata = key.mark(&ObjectKey::new(namespace(service), &own));
+    metadata.owner_references =
+        Some(vec![OwnerReference { block_owner_deletion: None, ..controller_reference(service) }]);
+    let labels =
+        [("kubernetes.io/service-name", name(service)), ("endpointslice.kubernetes.io/managed-by", "ingress.skep.io")];
+    metadata.labels = Some(labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
+    let address_type = if is_ipv4 { "IPv4" } else { "IPv6" }.to_owned();
+    EndpointSlice { metadata, address_type, endpoints: Some(endpoints), ports: Some(ports) }
 }

@@ -9,15 +9,19 @@ use k8s_openapi::api::networking::v1::{
 };
 use kube::ResourceExt as _;
 use serde_json::{Value, json};
-use skep_httproute::{Backend, Listener, Match, Part, Route, Rule, Socket, ValueMatch};
+use skep_httproute::{Backend, Filter, Listener, Match, Mode, PART_KEY, Part, Route, Rule, Socket, normalize};
+use skep_informer::reference;
+use skep_ingress_annotations::{Annotations, AuthSecret, BasicAuth, Edge, Policy, Verdict};
 
 use super::GATEWAY_CONTROLLER;
-use super::budget::{Budget, Certificates};
-use super::caches::{Caches, rank};
+use super::backend::Backends;
+use super::budget::Certificates;
+use super::caches::{Caches, ON_DEMAND, rank};
 use super::condition::Problem;
 use super::exposure::{self, Exposure};
 use super::hosts::{self, Owners};
 use super::key::Key;
+use super::routes::RouteKind;
 use super::write::{Write, changed, held_part, plan_part};
 use crate::objects::{ObjectKey, namespace};
 
@@ -25,12 +29,19 @@ const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
 /// The annotation that came before `spec.ingressClassName`.
 const CLASS: &str = "kubernetes.io/ingress.class";
 
+/// The paths of ACME's HTTP-01 challenge, which no annotation affects, as in ingress-nginx.
+const CHALLENGES: &str = "/.well-known/acme-challenge/";
+
 /// The maximum number of warning Events per reconcile of an Ingress.
 const WARNINGS_MAX: usize = 16;
 
 fn listener(tls: bool) -> Listener {
     let socket = Socket { gateway: "ingresses".to_owned(), port: if tls { 443 } else { 80 } };
-    Listener { socket, hostname: String::new(), tls }
+    Listener { socket, hostname: String::new(), tls, mode: Mode::Http, owner: String::new() }
+}
+
+fn route(hostnames: Vec<String>, rules: Vec<Rule>) -> Route {
+    Route { listeners: [false, true].map(listener).into(), hostnames, single_label: true, rules }
 }
 
 /// The Ingress's class; empty if it has none.
@@ -59,6 +70,12 @@ pub(super) fn uses(ingress: &Ingress) -> Vec<String> {
     let (class, namespace) = (class(ingress), namespace(ingress));
     let mut keys = vec![format!("IngressClass/{class}")];
     keys.extend(hosts::index_keys(ingress));
+    let Annotations { auth_secret, policy, .. } = Annotations::parse(ingress.annotations());
+    if let Some(secret) = auth_secret {
+        keys.extend([ON_DEMAND.to_owned(), format!("Secret/{}", secret_key(&secret, namespace))]);
+    }
+    let server = policy.external_auth.as_ref().and_then(|auth| auth.service());
+    keys.extend(server.map(|(name, namespace)| format!("Service/{namespace}/{name}")));
     let Some(spec) = &ingress.spec else { return keys };
     for secret in spec.tls.iter().flatten().filter_map(|tls| tls.secret_name.as_ref()) {
         keys.extend([format!("TLS/{class}"), format!("Secret/{namespace}/{secret}")]);
@@ -69,15 +86,40 @@ pub(super) fn uses(ingress: &Ingress) -> Vec<String> {
     keys
 }
 
+fn secret_key(secret: &AuthSecret, own: &str) -> ObjectKey {
+    let (namespace, name) = secret.name.split_once('/').unwrap_or((own, &secret.name));
+    ObjectKey::new(namespace, name)
+}
+
+/// All classes share the ports, so the oldest one with settings decides.
+fn edge(caches: &Caches, classes: &[String], writes: &mut Vec<Write>) -> Edge {
+    let mut classes: Vec<_> =
+        classes.iter().filter_map(|it| caches.ingress_classes.get(&ObjectKey::new("", it))).collect();
+    classes.sort_by_cached_key(|class| rank(&class.metadata));
+    let parse = |class: &Arc<IngressClass>| {
+        Edge::parse(class.annotations()).unwrap_or_else(|why| {
+            let problem = Problem::new("InvalidParameters", format!("{why}; the former settings stay"));
+            writes.push(Write::Warning(Box::new(reference(&**class)), problem));
+            // Without its trusted proxies, all clients would have their addresses.
+            let held = held_part(caches, &Key::Ingresses)
+                .and_then(|it| serde_json::from_slice::<Part>(&it.data.as_ref()?.get(PART_KEY)?.0).ok());
+            held.unwrap_or_default().frontend.edge
+        })
+    };
+    classes.iter().map(parse).find(|edge| *edge != Edge::default()).unwrap_or_default()
+}
+
 /// Opens port 80 while there is an Ingress, and port 443 while one has TLS.
 pub(super) fn plan_listeners(caches: &Caches) -> Vec<Write> {
     let classes = own_classes(caches);
     let is_used = |kind| classes.iter().any(|class| caches.ingresses_using.len(&format!("{kind}/{class}")) > 0);
     let wanted = [("IngressClass", false), ("TLS", true)].into_iter().filter(|(kind, _)| is_used(*kind));
-    let part = Part { listeners: wanted.map(|(_, tls)| listener(tls)).collect(), ..Part::default() };
+    let (mut writes, mut part) =
+        (Vec::new(), Part { listeners: wanted.map(|(_, tls)| listener(tls)).collect(), ..Part::default() });
+    part.frontend.edge = edge(caches, &classes, &mut writes);
     let exposure =
         Exposure { sockets: part.listeners.iter().map(|it| it.socket.clone()).collect(), ..Default::default() };
-    let mut writes = plan_part(caches, &Key::Ingresses, Some(&part).filter(|part| !part.listeners.is_empty()));
+    writes.extend(plan_part(caches, &Key::Ingresses, Some(&part).filter(|part| !part.listeners.is_empty())));
     writes.extend(exposure::plan(caches, &Key::Ingresses, &exposure));
     writes
 }
@@ -98,18 +140,43 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey) -> Vec<Write> {
         let cleared = held_part(caches, &key).and_then(|_| status(Vec::new()));
         return cleared.into_iter().chain(plan_part(caches, &key, None)).collect();
     }
-    let (budget, certificates) = Default::default();
-    let owners = Owners { caches, classes: &classes, namespace: &object.namespace };
-    let mut translator =
-        Translator { caches, namespace: &object.namespace, owners, problems: Vec::new(), budget, certificates };
+    let mut translator = Translator {
+        caches,
+        namespace: &object.namespace,
+        owners: Owners { caches, classes: &classes, namespace: &object.namespace },
+        annotations: Annotations::parse(ingress.annotations()),
+        is_refused: false,
+        problems: Vec::new(),
+        backends: Backends::new(caches),
+        certificates: Certificates::default(),
+    };
     let mut part = Part { rank: rank(&ingress.metadata), ..Part::default() };
     let exceeded = ingress.spec.as_ref().and_then(|spec| translator.translate(spec, &mut part).err());
-    part.certificates = translator.certificates.into_used();
+    (part.certificates, part.backend_tls) = (translator.certificates.into_used(), translator.backends.tls);
+    part.is_restricted = translator.annotations.restricts();
+    if part.is_restricted && exceeded.is_some() {
+        part.routes = vec![route(
+            hosts::claimed(&ingress)
+                .into_iter()
+                .filter(|it| translator.owners.check(it).is_ok())
+                .map(str::to_owned)
+                .collect(),
+            Vec::new(),
+        )];
+        part.certificates.clear();
+        part.close();
+    }
     let mut writes = plan_part(caches, &key, Some(&part));
     let unassigned = exposure::refusal(caches, &Key::Ingresses).map(|why| Problem::new("AddressNotAssigned", why));
-    let problems = exceeded.into_iter().chain(translator.problems.into_iter().take(WARNINGS_MAX)).chain(unassigned);
-    writes.extend(problems.map(|problem| Write::Warning(Arc::clone(&ingress), problem)));
-    writes.extend(status(exposure::addresses(caches, &Key::Ingresses)));
+    let ignored = translator.annotations.findings.iter().filter(|finding| finding.verdict == Verdict::Ignored);
+    let ignored = ignored.filter_map(|finding| Some(Problem::new("AnnotationIgnored", finding.warning()?)));
+    let problems = exceeded.into_iter().chain(translator.problems.into_iter().chain(ignored).take(WARNINGS_MAX));
+    writes.extend(problems.chain(unassigned).map(|problem| Write::Warning(Box::new(reference(&*ingress)), problem)));
+    writes.extend(status(if translator.is_refused {
+        Vec::new()
+    } else {
+        exposure::addresses(caches, &Key::Ingresses)
+    }));
     writes
 }
 
@@ -117,8 +184,11 @@ struct Translator<'a> {
     caches: &'a Caches,
     namespace: &'a str,
     owners: Owners<'a>,
+    annotations: Annotations,
+    /// Then the rules have no backends. Without them, another Ingress would get their requests.
+    is_refused: bool,
     problems: Vec<Problem>,
-    budget: Budget,
+    backends: Backends<'a>,
     certificates: Certificates,
 }
 
@@ -133,29 +203,26 @@ impl Translator<'_> {
             self.permit(host).inspect(|owns| part.owned_hosts.extend(owns.then(|| host.clone()))).is_some()
         });
         let hosts = Vec::from_iter(hosts);
+        self.backends.budget.spend(&part.owned_hosts)?;
+        self.policy(&hosts, part);
         // First, so that no route is served without its certificate.
         for (index, tls) in spec.tls.iter().flatten().enumerate() {
             self.tls(tls, &hosts).map_err(|problem| problem.at(format!("spec.tls[{index}]")))?;
         }
-        let route = |hostnames, rules| Route {
-            listeners: [false, true].map(listener).into(),
-            hostnames,
-            single_label: true,
-            rules,
-        };
         for (index, rule) in rules.iter().enumerate() {
             let host = rule.host.clone().unwrap_or_default();
             if hosts.binary_search(&host).is_err() {
                 continue;
             }
-            let paths = rule.http.iter().flat_map(|http| &http.paths).filter_map(|path| self.rule(path)).collect();
-            let route = route(vec![host], paths);
-            self.budget.spend(&route).map_err(|problem| problem.at(format!("spec.rules[{index}]")))?;
+            let mut route = route(vec![host], Vec::new());
+            let paths = rule.http.iter().flat_map(|http| &http.paths);
+            let spent = self.backends.budget.spend(&route).and_then(|()| self.rules(paths, &mut route.rules));
+            spent.map_err(|problem| problem.at(format!("spec.rules[{index}]")))?;
             part.routes.push(route);
         }
         if let Some(backend) = &spec.default_backend {
-            let route = route(hosts, vec![Rule { backends: self.backend(backend), ..Rule::default() }]);
-            self.budget.spend(&route).map_err(|problem| problem.at("spec.defaultBackend"))?;
+            let route = route(hosts, vec![self.forward(Vec::new(), backend)]);
+            self.backends.budget.spend(&route).map_err(|problem| problem.at("spec.defaultBackend"))?;
             part.routes.push(route);
         }
         Ok(())
@@ -172,7 +239,7 @@ impl Translator<'_> {
         let message = "spec.tls: secretName is required, as there is no default certificate";
         let secret = tls.secret_name.as_ref().ok_or_else(|| Problem::new("InvalidCertificateRef", message));
         let secret = secret.map(|name| ObjectKey::new(self.namespace, name));
-        match secret.and_then(|secret| self.certificates.load(self.caches, &mut self.budget, &secret)) {
+        match secret.and_then(|secret| self.certificates.load(self.caches, &mut self.backends.budget, &secret)) {
             Ok(number) => {
                 let named: BTreeSet<&String> =
                     tls.hosts.as_deref().filter(|named| !named.is_empty()).unwrap_or(all_hosts).iter().collect();
@@ -183,36 +250,129 @@ impl Translator<'_> {
                 let mut served: BTreeSet<&String> = covered.collect();
                 served.extend(named.iter().filter(|host| self.owners.check(host).is_ok()));
                 for host in served {
-                    self.certificates.serve(&mut self.budget, number, (listener(true).socket, host.clone()))?;
+                    self.certificates.serve(
+                        &mut self.backends.budget,
+                        number,
+                        (listener(true).socket, host.clone()),
+                    )?;
                 }
             }
-            Err(problem) if self.budget.is_spent() => return Err(problem),
+            Err(problem) if self.backends.budget.is_spent() => return Err(problem),
             Err(problem) => self.problems.push(problem),
         }
         Ok(())
     }
 
-    fn rule(&mut self, path: &HTTPIngressPath) -> Option<Rule> {
-        let kind = if path.path_type == "Exact" { "Exact" } else { "PathPrefix" };
-        let value = path.path.clone().filter(|value| !value.is_empty()).unwrap_or_else(|| "/".to_owned());
-        let matched = Some(ValueMatch { r#type: kind.to_owned(), value, name: String::new() });
-        let matches = vec![Match { path: matched, ..Match::default() }];
-        let rule = Rule { matches, backends: self.backend(&path.backend), ..Rule::default() };
-        rule.check().map_err(|why| self.problems.push(Problem::new("UnsupportedValue", why))).ok().map(|()| rule)
+    /// Sets the part's policy, or refuses the Ingress.
+    fn policy(&mut self, hosts: &[String], part: &mut Part) {
+        let refused = self.annotations.findings.iter().filter(|finding| finding.verdict == Verdict::Refused);
+        let mut refusals: Vec<String> = refused.filter_map(|finding| finding.warning()).collect();
+        part.policy = self.annotations.policy.clone();
+        let resolved = self
+            .authentication(hosts, part)
+            .and_then(|()| self.backends.budget.spend(&part.policy).map_err(|it| it.message));
+        refusals.extend(resolved.err().map(|why| format!("{why}; this Ingress is not served")));
+        self.is_refused = !refusals.is_empty();
+        if self.is_refused {
+            part.policy = Policy { canary: part.policy.canary.take(), ..Policy::default() };
+        }
+        self.problems.splice(..0, refusals.into_iter().map(|why| Problem::new("IngressRefused", why)));
     }
 
-    fn backend(&mut self, backend: &IngressBackend) -> Vec<Backend> {
+    /// Resolves the Secret and the Service of the authentication.
+    fn authentication(&mut self, hosts: &[String], part: &mut Part) -> Result<(), String> {
+        if let Some((auth, secret)) = part.policy.basic_auth.as_mut().zip(self.annotations.auth_secret.as_ref()) {
+            let key = secret_key(secret, self.namespace);
+            self.read_users(&key, secret.is_map, auth).map_err(|why| format!("auth-secret: Secret {key}: {why}"))?;
+        }
+        let Some(auth) = &part.policy.external_auth else { return Ok(()) };
+        auth.check_hosts(hosts)?;
+        let Some(key) = auth.service().map(|(name, namespace)| ObjectKey::new(namespace, name)) else { return Ok(()) };
+        // A name outside the cluster may look like that of a Service.
+        let is_internal = auth.host.as_deref().is_some_and(|host| host.ends_with(".svc") || host.ends_with(".local"));
+        if is_internal || self.caches.services.get(&key).is_some() {
+            let target = self.backends.resolve(RouteKind::Http, &key, (Some(auth.port.into()), None), auth.tls);
+            part.auth_target = Some(target.map_err(|problem| problem.at("auth-url").message)?);
+        }
+        Ok(())
+    }
+
+    fn read_users(&self, key: &ObjectKey, is_map: bool, auth: &mut BasicAuth) -> Result<(), String> {
+        if key.namespace != self.namespace {
+            return Err("must be in the namespace of the Ingress".to_owned());
+        }
+        let secret = self.caches.passwords.get().and_then(|all| all.get(&key.namespace, &key.name));
+        let secret = secret.ok_or("does not exist, or its type is not Opaque")?;
+        for (name, value) in secret.data.iter().flatten().filter(|(name, _)| is_map || *name == "auth") {
+            let text = String::from_utf8_lossy(&value.0);
+            let added = if is_map { auth.add_users(&format!("{name}:{}", text.trim())) } else { auth.add_users(&text) };
+            added.map_err(|why| format!("key {name}, {why}"))?;
+        }
+        if auth.users.is_empty() { Err("has no users in the key auth".to_owned()) } else { Ok(()) }
+    }
+
+    fn rules<'a>(
+        &mut self,
+        paths: impl Iterator<Item = &'a HTTPIngressPath>,
+        rules: &mut Vec<Rule>,
+    ) -> Result<(), Problem> {
+        for path in paths {
+            let text = path.path.as_deref().unwrap_or_default();
+            // With `/../` in it, a path is no challenge.
+            let is_exempt = text.starts_with(CHALLENGES) && normalize(text).is_some_and(|normal| normal == text);
+            let annotations = is_exempt.then(|| std::mem::take(&mut self.annotations));
+            let rule = self.rule(text, path).map(|rule| Rule { is_exempt, ..rule });
+            annotations.into_iter().for_each(|annotations| self.annotations = annotations);
+            // A path that has failed may have been compiled too.
+            self.backends.budget.spend_regexes(rule.as_ref().map_or(1, |rule| rule.matches[0].regexes()))?;
+            self.backends.budget.spend(&rule)?;
+            rules.extend(rule);
+        }
+        Ok(())
+    }
+
+    fn rule(&mut self, text: &str, path: &HTTPIngressPath) -> Option<Rule> {
+        match Match::of_ingress(text, &path.path_type, &self.annotations) {
+            Ok(matched) => Some(self.forward(vec![matched], &path.backend)),
+            Err(why) => {
+                self.problems
+                    .push(Problem::new("UnsupportedValue", why).at(text.chars().take(100).collect::<String>()));
+                // Another rule must not serve these paths without the restrictions.
+                let start: String =
+                    text.chars().take_while(|c| c.is_ascii_alphanumeric() || "/-_".contains(*c)).take(200).collect();
+                let closed = Match::of_ingress(&start, "ImplementationSpecific", &self.annotations).ok();
+                closed
+                    .filter(|_| self.annotations.restricts())
+                    .map(|closed| Rule { matches: vec![closed], ..Rule::default() })
+            }
+        }
+    }
+
+    fn forward(&mut self, matches: Vec<Match>, backend: &IngressBackend) -> Rule {
+        let mut rule = Rule { matches, ..Rule::default() };
+        if self.is_refused {
+            return rule;
+        }
+        let Annotations { cors, upstream_host, backend_protocol, .. } = &self.annotations;
         let service =
             backend.service.as_ref().ok_or_else(|| Problem::new("InvalidKind", "a backend must be a Service"));
         let target = service.and_then(|service| {
-            let port = service.port.clone().unwrap_or_default();
-            let number = port.number.filter(|number| *number != 0);
-            self.caches.target(&ObjectKey::new(self.namespace, &service.name), number, port.name.as_deref())
+            let (port, key) = (service.port.clone().unwrap_or_default(), ObjectKey::new(self.namespace, &service.name));
+            let kind = if backend_protocol.http2 { RouteKind::Grpc } else { RouteKind::Http };
+            self.backends.resolve(
+                kind,
+                &key,
+                (port.number.filter(|it| *it != 0), port.name.as_deref()),
+                backend_protocol.tls,
+            )
         });
-        vec![Backend {
+        rule.backends.push(Backend {
             weight: 1,
-            target: target.map_err(|problem| self.problems.push(problem)).ok(),
-            filters: Vec::new(),
-        }]
+            target: target.map_err(|it| self.problems.push(it)).ok(),
+            ..Backend::default()
+        });
+        rule.filters
+            .extend(cors.clone().map(Filter::of_cors).into_iter().chain(upstream_host.clone().map(Filter::of_host)));
+        rule
     }
 }

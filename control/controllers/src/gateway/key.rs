@@ -5,6 +5,7 @@ use std::fmt;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sha2::{Digest as _, Sha256};
 
+use super::routes::RouteKind;
 use crate::objects::ObjectKey;
 
 /// The annotation with the key for which a Secret, Service or EndpointSlice was generated.
@@ -14,7 +15,10 @@ const SOURCE: &str = "ingress.skep.io/source";
 pub(super) enum Key {
     Class(String),
     Gateway(ObjectKey),
-    Route(ObjectKey),
+    ListenerSet(ObjectKey),
+    Route(RouteKind, ObjectKey),
+    /// A BackendTLSPolicy.
+    Policy(ObjectKey),
     Ingress(ObjectKey),
     /// The listeners and the Service that all Ingresses share.
     Ingresses,
@@ -25,7 +29,11 @@ pub(super) enum Key {
 impl skep_reconcile::Key for Key {
     fn namespace(&self) -> &str {
         match self {
-            Self::Gateway(key) | Self::Route(key) | Self::Ingress(key) => &key.namespace,
+            Self::Gateway(key)
+            | Self::ListenerSet(key)
+            | Self::Route(_, key)
+            | Self::Policy(key)
+            | Self::Ingress(key) => &key.namespace,
             Self::Class(_) | Self::Ingresses | Self::Proxies => "",
         }
     }
@@ -36,7 +44,9 @@ impl fmt::Display for Key {
         match self {
             Self::Class(name) => write!(f, "gatewayclass/{name}"),
             Self::Gateway(key) => write!(f, "gateway/{key}"),
-            Self::Route(key) => write!(f, "httproute/{key}"),
+            Self::ListenerSet(key) => write!(f, "listenerset/{key}"),
+            Self::Route(kind, key) => write!(f, "{}/{key}", kind.name().to_ascii_lowercase()),
+            Self::Policy(key) => write!(f, "backendtlspolicy/{key}"),
             Self::Ingress(key) => write!(f, "ingress/{key}"),
             Self::Ingresses => f.write_str("ingresses"),
             Self::Proxies => f.write_str("proxies"),
@@ -50,10 +60,29 @@ impl Key {
         let words: Vec<&str> = made.annotations.as_ref()?.get(SOURCE)?.split('/').collect();
         match words[..] {
             ["gateway", namespace, name] => Some(Self::Gateway(ObjectKey::new(namespace, name))),
-            ["httproute", namespace, name] => Some(Self::Route(ObjectKey::new(namespace, name))),
+            ["listenerset", namespace, name] => Some(Self::ListenerSet(ObjectKey::new(namespace, name))),
             ["ingress", namespace, name] => Some(Self::Ingress(ObjectKey::new(namespace, name))),
             ["ingresses"] => Some(Self::Ingresses),
+            [kind, namespace, name] => {
+                let kind = RouteKind::ALL.into_iter().find(|it| it.name().eq_ignore_ascii_case(kind))?;
+                Some(Self::Route(kind, ObjectKey::new(namespace, name)))
+            }
             _ => None,
+        }
+    }
+
+    /// Whether an object can have this key. One from a reference could otherwise have the text, and
+    /// so the Secret, of another.
+    pub(super) fn is_valid(&self) -> bool {
+        match self {
+            Self::Gateway(key)
+            | Self::ListenerSet(key)
+            | Self::Route(_, key)
+            | Self::Policy(key)
+            | Self::Ingress(key) => {
+                [&key.namespace, &key.name].iter().all(|part| !part.is_empty() && !part.contains('/'))
+            }
+            Self::Class(_) | Self::Ingresses | Self::Proxies => true,
         }
     }
 

@@ -1,87 +1,139 @@
-//! HTTPRoutes: their rules for the proxies, and their statuses.
+//! Routes of all kinds: their rules for the proxies, and their statuses.
 
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
-use skep_httproute::{Backend, Filter, Match, Part, Route, Rule, Target};
+use skep_httproute::{Backend, Filter, Listener, Match, Mirror, Part, Rule, intersects};
+use skep_ingress_annotations::Limits;
 
-use super::api::{GROUP, HTTPRoute, Reference, RouteRule};
-use super::budget::Budget;
+use super::GATEWAY_CONTROLLER;
+use super::api::{Reference, Route, RouteFilter, RouteMatch, RouteRule};
+use super::backend::Backends;
 use super::caches::{Caches, rank};
-use super::condition::{Conditions, Problem, items};
+use super::condition::{Conditions, Problem, holds, is_own, items, with_entries};
 use super::key::Key;
-use super::write::{Write, changed, plan_part};
-use super::{GATEWAY_CONTROLLER, listeners};
-use crate::objects::{ObjectKey, namespace};
+use super::listeners::Parent;
+use super::routes::RouteKind;
+use super::write::{Write, plan_part};
+use crate::objects::ObjectKey;
 
 /// This condition is present only while it is true.
 const PARTIALLY_INVALID: &str = "PartiallyInvalid";
+/// The limit of the CRDs.
+const PARENTS_MAX: usize = 32;
 
-/// The references to Gateways.
-pub(super) fn parents(route: &HTTPRoute) -> impl Iterator<Item = &Reference> {
-    route.spec.parent_refs.iter().filter(|parent| parent.is(GROUP, "Gateway"))
+struct Translator<'a> {
+    kind: RouteKind,
+    namespace: &'a str,
+    backends: Backends<'a>,
+    /// The references of the current rule that do not resolve. Their requests get errors.
+    unresolved: Vec<Problem>,
 }
 
-fn is_own(parent_status: &Value) -> bool {
-    parent_status["controllerName"] == GATEWAY_CONTROLLER
+/// Whether the status reports valid rules that some parent has accepted.
+pub(super) fn is_accepted(route: &Route) -> bool {
+    items(&route.status["parents"]).any(|parent| is_own(parent) && holds(parent, "Accepted"))
 }
 
-/// Whether the status reports valid rules that some Gateway has accepted.
-pub(super) fn is_accepted(route: &HTTPRoute) -> bool {
-    let own = items(&route.status["parents"]).filter(|parent| is_own(parent));
-    own.flat_map(|parent| items(&parent["conditions"])).any(|one| one["type"] == "Accepted" && one["status"] == "True")
-}
-
-pub(super) fn plan(caches: &Caches, object: &ObjectKey, now: Timestamp) -> Vec<Write> {
-    let key = Key::Route(object.clone());
-    let Some(route) = caches.routes.get(object) else { return plan_part(caches, &key, None) };
-    let (mut unresolved, mut budget) = (Vec::new(), Budget::default());
-    let rules = route.spec.rules.iter().enumerate().map(|(index, rule)| {
-        let at = |problem: Problem| Problem::new(problem.reason, format!("spec.rules[{index}].{}", problem.message));
-        let rule = translate(caches, &object.namespace, rule, &mut |problem| unresolved.push(at(problem)));
-        let rule = rule.map_err(|why| at(Problem::new("UnsupportedValue", why)))?;
-        budget.spend(&rule).map(|()| rule).map_err(|problem| problem.at(format!("spec.rules[{index}]")))
+/// The routes of the other kind for HTTP that name one of a route's parents and hostnames.
+pub(super) fn rivals(caches: &Caches, kind: RouteKind, route: &Route) -> impl Iterator<Item = (RouteKind, Arc<Route>)> {
+    let other = match kind {
+        _ if route.spec.hostnames.is_empty() => None,
+        RouteKind::Http => Some(RouteKind::Grpc),
+        RouteKind::Grpc => Some(RouteKind::Http),
+        _ => None,
+    };
+    let parents: BTreeSet<_> =
+        route.spec.parent_refs.iter().map(|it| format!("{}/{}", it.kind, it.key(route.namespace()))).collect();
+    let all = other.into_iter().flat_map(move |other| {
+        let routes: Vec<_> = parents.iter().flat_map(|used| caches.routes.of(other).using(used)).collect();
+        routes.into_iter().map(move |route| (other, route))
     });
-    let mut dropped = Vec::new();
-    let rules: Vec<Rule> = rules.filter_map(|rule| rule.map_err(|problem| dropped.push(problem)).ok()).collect();
-    let unserved = dropped.first().filter(|_| rules.is_empty());
-    let (mut attached, mut own) = (Vec::new(), Vec::new());
-    for parent in parents(&route) {
-        let Some(gateway) = caches.own_gateway(&parent.key(namespace(route.as_ref()))) else { continue };
-        let taken = listeners::attach(caches, &gateway, &route, parent);
-        for listener in taken.iter().flatten().map(|listener| listeners::for_proxy(&gateway, listener)) {
-            if !attached.contains(&listener) {
-                attached.push(listener);
-            }
-        }
-        let reference = parent_ref(parent);
-        let held = items(&route.status["parents"]).find(|held| is_own(held) && held["parentRef"] == reference);
-        let conditions = Conditions { held: held.unwrap_or(&Value::Null), generation: route.metadata.generation, now };
-        let refusal = taken.as_ref().err().or(unserved);
-        let partly = dropped.first().filter(|_| refusal.is_none()).map(|problem| {
-            conditions.with(PARTIALLY_INVALID, true, problem.reason, &format!("Dropped Rule: {}", problem.message))
+    all.filter(|(_, other)| other.spec.hostnames.iter().any(|a| route.spec.hostnames.iter().any(|b| intersects(a, b))))
+}
+
+/// The listeners of a reference, unless it has an error. `None` if the parent is not ours.
+fn attach(
+    caches: &Caches,
+    kind: RouteKind,
+    route: &Route,
+    reference: &Reference,
+) -> Option<Result<Vec<Listener>, Problem>> {
+    let parent = Parent::of(caches, reference, route.namespace())?;
+    let taken = parent.attach(caches, (kind, route), reference);
+    Some(taken.map(|listeners| listeners.into_iter().map(|listener| parent.for_proxy(listener)).collect()))
+}
+
+/// The listeners on which an older route of the other kind has one of the hostnames.
+fn taken_listeners(caches: &Caches, kind: RouteKind, route: &Route) -> HashSet<Listener> {
+    let older =
+        rivals(caches, kind, route).filter(|(_, it)| is_accepted(it) && rank(&it.metadata) < rank(&route.metadata));
+    let listeners = |(kind, rival): (RouteKind, Arc<Route>)| {
+        Vec::from_iter(rival.spec.parent_refs.iter().filter_map(|it| attach(caches, kind, &rival, it)?.ok()).flatten())
+    };
+    older.flat_map(listeners).collect()
+}
+
+pub(super) fn plan(caches: &Caches, kind: RouteKind, object: &ObjectKey, now: Timestamp) -> Vec<Write> {
+    let key = Key::Route(kind, object.clone());
+    let Some(route) = caches.routes.of(kind).get(object) else { return plan_part(caches, &key, None) };
+    let (taken, mut listeners) = (taken_listeners(caches, kind, &route), Vec::new());
+    let mut parents = Vec::new();
+    for reference in &route.spec.parent_refs {
+        let Some(attached) = attach(caches, kind, &route, reference) else { continue };
+        let refusal = attached.and_then(|mut own| {
+            own.retain(|listener| !taken.contains(listener));
+            let message = "an older HTTPRoute or GRPCRoute of the other kind has one of the hostnames on this listener";
+            let checked = if own.is_empty() { Err(Problem::new("HostnameConflict", message)) } else { Ok(()) };
+            own.retain(|listener| !listeners.contains(listener));
+            listeners.extend(own);
+            checked
         });
-        let mut conditions = conditions
-            .list(vec![conditions.unless("Accepted", refusal), conditions.unless("ResolvedRefs", unresolved.first())]);
-        conditions.retain(|one| one["type"] != PARTIALLY_INVALID);
-        conditions.extend(partly);
-        own.push(json!({"parentRef": reference, "controllerName": GATEWAY_CONTROLLER, "conditions": conditions}));
+        parents.push((parent_ref(reference), refusal.err()));
     }
-    let part = (unserved.is_none() && !attached.is_empty()).then(|| {
-        let hostnames =
-            if route.spec.hostnames.is_empty() { vec![String::new()] } else { route.spec.hostnames.clone() };
-        let routes = vec![Route { listeners: attached, hostnames, single_label: false, rules }];
-        Part { rank: rank(&route.metadata), routes, ..Part::default() }
+    let hostnames = if route.spec.hostnames.is_empty() { vec![String::new()] } else { route.spec.hostnames.clone() };
+    let mut translated = skep_httproute::Route { listeners, hostnames, single_label: false, rules: Vec::new() };
+    let mut translator =
+        Translator { kind, namespace: &object.namespace, backends: Backends::new(caches), unresolved: Vec::new() };
+    let _exceeded = translator.backends.budget.spend(&translated);
+    let [unresolved, dropped] = translator.rules(&route.spec.rules, &mut translated.rules);
+    let limits = Limits::parse(route.metadata.annotations.as_ref().unwrap_or(&Default::default()));
+    let invalid = limits.as_ref().err().map(|why| Problem::new("UnsupportedValue", why));
+    let unserved = invalid.as_ref().or(dropped.as_ref().filter(|_| translated.rules.is_empty()));
+    let part = (unserved.is_none() && !translated.listeners.is_empty() && !kind.is_forwarded()).then(|| {
+        let (routes, backend_tls) = (vec![translated], translator.backends.tls);
+        let mut part = Part { rank: rank(&route.metadata), routes, backend_tls, ..Part::default() };
+        part.policy.limits = limits.unwrap_or_default();
+        part
     });
+    let own = parents.into_iter().map(|(reference, refusal)| {
+        parent_status(&route, reference, [refusal.as_ref().or(unserved), unresolved.as_ref(), dropped.as_ref()], now)
+    });
+    let status = with_entries(&route.status, "parents", own.collect(), PARENTS_MAX);
     let mut writes = plan_part(caches, &key, part.as_ref());
-    // Other controllers also have entries, and may order them differently.
-    let (held, others): (Vec<Value>, Vec<Value>) = items(&route.status["parents"]).cloned().partition(is_own);
-    if held != own {
-        let status = changed(&route.status, json!({"parents": ([others, own].concat())}));
-        writes.extend(status.map(|status| Write::RouteStatus(route.clone(), status)));
-    }
+    writes.extend(status.map(|status| Write::RouteStatus(kind, route, status)));
     writes
+}
+
+fn parent_status(
+    route: &Route,
+    reference: Value,
+    [refusal, unresolved, dropped]: [Option<&Problem>; 3],
+    now: Timestamp,
+) -> Value {
+    let held = items(&route.status["parents"]).find(|held| is_own(held) && held["parentRef"] == reference);
+    let conditions = Conditions { held: held.unwrap_or(&Value::Null), generation: route.metadata.generation, now };
+    let partly = dropped.filter(|_| refusal.is_none()).map(|problem| {
+        conditions.with(PARTIALLY_INVALID, true, problem.reason, &format!("Dropped Rule: {}", problem.message))
+    });
+    let mut all =
+        conditions.list(vec![conditions.unless("Accepted", refusal), conditions.unless("ResolvedRefs", unresolved)]);
+    all.retain(|one| one["type"] != PARTIALLY_INVALID);
+    all.extend(partly);
+    json!({"parentRef": reference, "controllerName": GATEWAY_CONTROLLER, "conditions": all})
 }
 
 /// The reference as written in the route.
@@ -94,44 +146,80 @@ fn parent_ref(parent: &Reference) -> Value {
     reference
 }
 
-/// References that do not resolve go to `unresolved`, and their requests get errors.
-fn translate(
-    caches: &Caches,
-    namespace: &str,
-    rule: &RouteRule,
-    unresolved: &mut dyn FnMut(Problem),
-) -> Result<Rule, String> {
-    let matches = if rule.matches.is_empty() { vec![Match::default()] } else { rule.matches.clone() };
-    let mut translated = Rule { matches, ..Rule::default() };
-    let mut filters = rule.filters.iter().chain(rule.backend_refs.iter().flat_map(|backend| &backend.filters));
-    if filters.any(|filter: &Filter| filter.r#type == "ExtensionRef") {
-        // The filter may protect the backends, so it is not skipped.
-        unresolved(Problem::new("InvalidKind", "filters: extensionRef is not supported"));
-        return translated.check().map(|()| translated);
+impl Translator<'_> {
+    /// Returns the first reference that does not resolve, and why the first rule was dropped.
+    fn rules(&mut self, rules: &[RouteRule], translated: &mut Vec<Rule>) -> [Option<Problem>; 2] {
+        let [mut unresolved, mut dropped] = [None, None];
+        for (index, rule) in rules.iter().enumerate() {
+            let field = format!("spec.rules[{index}]");
+            let below = |problem: Problem| Problem::new(problem.reason, format!("{field}.{}", problem.message));
+            let regexes = rule.matches.iter().map(|it| translate_match(it).regexes()).sum();
+            let rule = self.backends.budget.spend_regexes(regexes).map_err(|it| it.at(&field)).and_then(|()| {
+                let rule = self.rule(rule).map_err(|why| below(Problem::new("UnsupportedValue", why)))?;
+                self.backends.budget.spend(&rule).map(|()| rule).map_err(|it| it.at(&field))
+            });
+            unresolved = unresolved.or(self.unresolved.drain(..).next().map(below));
+            match rule {
+                Ok(rule) => translated.push(rule),
+                Err(problem) => dropped = dropped.or(Some(problem)),
+            }
+        }
+        [unresolved, dropped]
     }
-    for (index, backend) in rule.backend_refs.iter().enumerate() {
-        let target =
-            target(caches, namespace, backend).map_err(|it| unresolved(it.at(format!("backendRefs[{index}]"))));
-        translated.backends.push(Backend {
-            weight: backend.weight,
-            target: target.ok(),
-            filters: backend.filters.clone(),
-        });
+
+    fn rule(&mut self, rule: &RouteRule) -> Result<Rule, String> {
+        let mut translated = Rule { matches: rule.matches.iter().map(translate_match).collect(), ..Rule::default() };
+        // A connection has nothing to match.
+        if translated.matches.is_empty() && matches!(self.kind, RouteKind::Http | RouteKind::Grpc) {
+            translated.matches.push(Match::default());
+        }
+        if rule.all_filters().any(|it| it.filter.r#type == "ExtensionRef") {
+            // The filter may protect the backends, so it is not skipped.
+            self.unresolved.push(Problem::new("InvalidKind", "filters: extensionRef is not supported"));
+            return translated.check().map(|()| translated);
+        }
+        for (index, backend) in rule.backend_refs.iter().enumerate() {
+            let target = self.target(backend, &format!("backendRefs[{index}]"));
+            let (filters, mirrors) = self.filters(&backend.filters, &format!("backendRefs[{index}].filters"))?;
+            translated.backends.push(Backend { weight: backend.weight, target, filters, mirrors });
+        }
+        (translated.filters, translated.mirrors) = self.filters(&rule.filters, "filters")?;
+        for text in [&rule.timeouts.request, &rule.timeouts.backend_request].into_iter().flatten() {
+            let limit = text.parse::<SignedDuration>().ok().and_then(|limit| Duration::try_from(limit).ok());
+            let limit = limit.ok_or_else(|| format!("timeouts: invalid duration {text:?}, expected e.g. 1m30s"))?;
+            translated.timeout = translated.timeout.into_iter().chain((!limit.is_zero()).then_some(limit)).min();
+        }
+        translated.check()?;
+        // They were kept so that errors have the right index.
+        let lists = translated.backends.iter_mut().map(|backend| &mut backend.filters).chain([&mut translated.filters]);
+        lists.for_each(|filters| filters.retain(|filter| filter.r#type != Filter::MIRROR));
+        Ok(translated)
     }
-    translated.filters.clone_from(&rule.filters);
-    for text in [&rule.timeouts.request, &rule.timeouts.backend_request].into_iter().flatten() {
-        let limit = text.parse::<SignedDuration>().ok().and_then(|limit| Duration::try_from(limit).ok());
-        let limit = limit.ok_or_else(|| format!("timeouts: invalid duration {text:?}, expected e.g. 1m30s"))?;
-        translated.timeout = translated.timeout.into_iter().chain((!limit.is_zero()).then_some(limit)).min();
+
+    fn filters(&mut self, filters: &[RouteFilter], field: &str) -> Result<(Vec<Filter>, Vec<Mirror>), String> {
+        let mut mirrors = Vec::new();
+        for (index, one) in filters.iter().enumerate().filter(|(_, it)| it.filter.r#type == Filter::MIRROR) {
+            let field = format!("{field}[{index}].requestMirror");
+            let mirror = one.request_mirror.as_ref().ok_or_else(|| format!("{field}: must be set"))?;
+            let fraction = mirror.fraction.as_ref().map(|it| (it.numerator, it.denominator.unwrap_or(100)));
+            let fraction = fraction.unwrap_or((mirror.percent.unwrap_or(100), 100));
+            let target = self.target(&mirror.backend_ref, &format!("{field}.backendRef"));
+            mirrors.extend(target.map(|target| Mirror { target, fraction }));
+        }
+        Ok((filters.iter().map(|it| it.filter.clone()).collect(), mirrors))
     }
-    translated.check().map(|()| translated)
+
+    fn target(&mut self, backend: &Reference, field: &str) -> Option<skep_httproute::Target> {
+        self.backends.of_route(self.kind, self.namespace, backend).map_err(|it| self.unresolved.push(it.at(field))).ok()
+    }
 }
 
-fn target(caches: &Caches, namespace: &str, backend: &Reference) -> Result<Target, Problem> {
-    if !backend.is("", "Service") {
-        return Err(Problem::new("InvalidKind", format!("the kind is {}, but must be Service", backend.kind)));
+fn translate_match(wanted: &RouteMatch) -> Match {
+    let RouteMatch { path, headers, query_params, method } = wanted.clone();
+    if method.is_object() {
+        let [kind, service, name] =
+            ["type", "service", "method"].map(|key| method[key].as_str().filter(|it| !it.is_empty()));
+        return Match { headers, ..Match::of_grpc(kind.unwrap_or_default(), service, name) };
     }
-    let service = caches.permitted("HTTPRoute", namespace, backend)?;
-    let port = backend.port.ok_or_else(|| Problem::new("BackendNotFound", "port is required"))?;
-    caches.target(&service, Some(port.into()), None)
+    Match { path, headers, query_params, method: method.as_str().map(str::to_owned) }
 }

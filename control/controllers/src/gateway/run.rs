@@ -5,43 +5,73 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, ObjectReference};
-use kube::api::{DeleteParams, ObjectMeta};
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kube::api::{DeleteParams, ListParams, ObjectMeta};
+use kube::{Api, Client};
 use serde_json::{Value, json};
 use skep_httproute::{NAMESPACE, PROXY_ANNOTATION, REPORT_ANNOTATION};
-use skep_informer::{Informers, Recorder, reference};
-use skep_reconcile::{Options, Reconciler};
+use skep_informer::{Informer, Informers, Recorder};
+use skep_reconcile::{Options, Reconciler, WorkQueue};
 
-use super::caches::{Caches, MADE};
+use super::caches::{Caches, MADE, ON_DEMAND};
 use super::key::Key;
+use super::routes::RouteKind;
 use super::write::{Change, Write};
-use super::{ingress, proxies, route, status, triggers};
+use super::{backend_tls, ingress, listener_set, proxies, route, status, triggers};
 use crate::context::{Context, now, report, warning};
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, Writable};
+
+/// How long a cache may be unsynced before the controller checks that its CRD exists.
+const DEFINITION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(context: Context) {
     let own = Informers::new(context.client.clone(), context.stop.clone());
     let caches = Arc::new(Caches::new(&context.informers, &own));
     let queue = context.queue::<Controller>("gateway");
     triggers::watch(&caches, &queue);
-    if own.synced().await {
-        let controller = Controller { caches, recorder: context.recorder("gateway-controller") };
+    let client = &context.client;
+    let synced = async {
+        tokio::join!(caches.classes.informer().synced(), caches.gateways.informer().synced());
+        tokio::join!(caches.grants.informer().synced(), caches.pools.informer().synced());
+        let routes = futures::future::join_all(RouteKind::ALL.map(|kind| caches.routes.of(kind).synced(client)));
+        tokio::join!(routes, synced_or_undefined(client, &caches.sets), synced_or_undefined(client, &caches.policies));
+    };
+    if context.stop.run_until_cancelled(synced).await.is_some() {
+        let recorder = context.recorder("gateway-controller");
+        let controller = Controller { caches, recorder, informers: own, queue: queue.clone() };
         // One worker, so that no port on the nodes is assigned twice.
         let options = Options { workers: 1, backoff_max: Duration::from_secs(30), ..context.reconcile.clone() };
         context.run_with(controller, queue, options).await;
     }
 }
 
+/// Waits for a cache, unless the cluster has the CRDs of a release without its kind or version.
+pub(super) async fn synced_or_undefined<K: Writable>(client: &Client, objects: &Objects<K>) {
+    let (name, version) = (format!("{}.{}", K::plural(&()), K::group(&())), K::version(&()));
+    while tokio::time::timeout(DEFINITION_CHECK_INTERVAL, objects.informer().synced()).await.is_err() {
+        let params = ListParams::default().fields(&format!("metadata.name={name}"));
+        let Ok(found) = Api::<CustomResourceDefinition>::all(client.clone()).list(&params).await else { continue };
+        if !found.iter().flat_map(|it| &it.spec.versions).any(|it| it.served && it.name == version) {
+            return tracing::warn!(crd = name, %version, "the CRD lacks this version; its objects are not served");
+        }
+    }
+}
+
 struct Controller {
     caches: Arc<Caches>,
     recorder: Recorder,
+    informers: Informers,
+    queue: WorkQueue<Key>,
 }
 
 pub(super) fn plan(caches: &Caches, key: &Key, now: Timestamp) -> Vec<Write> {
     match key {
         Key::Class(name) => Vec::from_iter(status::plan_class(caches, name, now)),
         Key::Gateway(key) => status::plan_gateway(caches, key, now),
-        Key::Route(key) => route::plan(caches, key, now),
+        Key::ListenerSet(key) => listener_set::plan(caches, key, now),
+        Key::Route(kind, key) => route::plan(caches, *kind, key, now),
+        Key::Policy(key) => Vec::from_iter(backend_tls::plan(caches, key, now)),
         Key::Ingress(key) => ingress::plan(caches, key),
         Key::Ingresses => ingress::plan_listeners(caches),
         Key::Proxies => proxies::plan(caches),
@@ -61,7 +91,11 @@ impl Reconciler for Controller {
         let mut keys = vec![Key::Ingresses, Key::Proxies];
         keys.extend(caches.classes.keys().into_iter().map(|key| Key::Class(key.name)));
         keys.extend(caches.gateways.keys().into_iter().map(Key::Gateway));
-        keys.extend(caches.routes.keys().into_iter().map(Key::Route));
+        keys.extend(caches.sets.keys().into_iter().map(Key::ListenerSet));
+        for kind in RouteKind::ALL {
+            keys.extend(caches.routes.of(kind).keys().into_iter().map(|key| Key::Route(kind, key)));
+        }
+        keys.extend(caches.policies.keys().into_iter().map(Key::Policy));
         keys.extend(caches.ingresses.keys().into_iter().map(Key::Ingress));
         keys.extend(caches.parts.all().iter().filter_map(|secret| Key::of(&secret.metadata)));
         keys.extend(caches.services_made.get(MADE).iter().filter_map(|service| Key::of(&service.metadata)));
@@ -72,13 +106,22 @@ impl Reconciler for Controller {
         match key {
             Key::Class(name) => self.caches.classes.regarding(&ObjectKey::new("", name)),
             Key::Gateway(key) => self.caches.gateways.regarding(key),
-            Key::Route(key) => self.caches.routes.regarding(key),
+            Key::ListenerSet(key) => self.caches.sets.regarding(key),
+            Key::Route(kind, key) => self.caches.routes.of(*kind).regarding(key),
+            Key::Policy(key) => self.caches.policies.regarding(key),
             Key::Ingress(key) => self.caches.ingresses.regarding(key),
             Key::Ingresses | Key::Proxies => None,
         }
     }
 
     async fn observe(&self, key: &Key) -> Result<Option<Self::Observed>, Error> {
+        let caches = &self.caches;
+        if caches.policies_using.len(ON_DEMAND) + caches.gateways_using.len(ON_DEMAND) > 0 {
+            caches.bundles.get_or_init(|| self.watch("")).await;
+        }
+        if caches.ingresses_using.len(ON_DEMAND) > 0 {
+            caches.passwords.get_or_init(|| self.watch("type=Opaque")).await;
+        }
         Ok(Some((Arc::clone(&self.caches), key.clone(), now())))
     }
 
@@ -102,6 +145,14 @@ impl Reconciler for Controller {
 }
 
 impl Controller {
+    /// Starts a cache that few clusters need, and waits for it.
+    async fn watch<K: Writable>(&self, selector: &'static str) -> Informer<K> {
+        let informer = self.informers.selected(selector);
+        triggers::watch_referenced(&self.caches, &self.queue, &informer);
+        informer.synced().await;
+        informer
+    }
+
     async fn write(&self, write: &Write) -> Result<(), Error> {
         let caches = &self.caches;
         match write {
@@ -120,10 +171,14 @@ impl Controller {
             }
             Write::ClassStatus(class, status) => set_status(&caches.classes, class, status).await,
             Write::GatewayStatus(gateway, status) => set_status(&caches.gateways, gateway, status).await,
-            Write::RouteStatus(route, status) => set_status(&caches.routes, route, status).await,
+            Write::SetStatus(set, status) => set_status(&caches.sets, set, status).await,
+            Write::RouteStatus(kind, route, status) => {
+                caches.routes.of(*kind).set_status(Arc::clone(route), status).await
+            }
+            Write::PolicyStatus(policy, status) => set_status(&caches.policies, policy, status).await,
             Write::IngressStatus(ingress, status) => set_status(&caches.ingresses, ingress, status).await,
-            Write::Warning(ingress, problem) => {
-                warning(&self.recorder, reference(ingress.as_ref()), problem.reason, problem.message.clone());
+            Write::Warning(object, problem) => {
+                warning(&self.recorder, (**object).clone(), problem.reason, problem.message.clone());
                 Ok(())
             }
         }
@@ -138,7 +193,7 @@ async fn apply<K: Writable>(objects: &Objects<K>, change: &Change<K>) -> Result<
     }
 }
 
-async fn set_status<K: Writable>(objects: &Objects<K>, object: &K, status: &Value) -> Result<(), Error> {
+pub(super) async fn set_status<K: Writable>(objects: &Objects<K>, object: &K, status: &Value) -> Result<(), Error> {
     let patch = json!({"metadata": {"resourceVersion": object.meta().resource_version}, "status": status});
     objects.merge_status(object, &patch).await.map(drop)
 }

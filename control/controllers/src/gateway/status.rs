@@ -1,32 +1,40 @@
 //! GatewayClasses and Gateways: their generated objects and statuses.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde_json::{Value, json};
-use skep_httproute::Part;
 
-use super::api::{GROUP, Gateway};
+use super::api::{GROUP, Gateway, Listener};
 use super::caches::{Caches, rank};
-use super::condition::{Conditions, Problem, items};
+use super::condition::{Conditions, Problem, holds, items};
 use super::exposure::{self, Exposure};
 use super::key::Key;
-use super::listeners::{self, Checked};
-use super::route;
+use super::listeners::{self, Claims, Parent, Summary, Transport};
+use super::routes::RouteKind;
 use super::write::{Write, changed, plan_part};
+use super::{forwarding, frontend, listener_set};
 use crate::loadbalancer::REQUESTED;
-use crate::objects::{ObjectKey, name, namespace};
+use crate::objects::{ObjectKey, name};
 use crate::owner::controller_reference;
 
 /// Feature names from the Gateway API conformance tests, sorted.
-const FEATURES: [&str; 24] = [
+const FEATURES: [&str; 45] = [
+    "BackendTLSPolicy",
+    "BackendTLSPolicySANValidation",
+    "GRPCRoute",
+    "GRPCRouteNamedRouteRule",
     "Gateway",
     "GatewayAddressEmpty",
+    "GatewayBackendClientCertificate",
+    "GatewayFrontendClientCertificateValidation",
+    "GatewayFrontendClientCertificateValidationInsecureFallback",
     "GatewayHTTPListenerIsolation",
     "GatewayHTTPSListenerDetectMisdirectedRequests",
+    "GatewayInfrastructurePropagation",
     "GatewayPort8080",
+    "GatewayStaticAddresses",
     "HTTPRoute",
     "HTTPRoute303RedirectStatusCode",
     "HTTPRoute307RedirectStatusCode",
@@ -35,27 +43,47 @@ const FEATURES: [&str; 24] = [
     "HTTPRouteBackendProtocolWebSocket",
     "HTTPRouteBackendRequestHeaderModification",
     "HTTPRouteBackendTimeout",
+    "HTTPRouteCORS",
+    "HTTPRouteDestinationPortMatching",
     "HTTPRouteHostRewrite",
     "HTTPRouteMethodMatching",
+    "HTTPRouteNamedRouteRule",
     "HTTPRouteParentRefPort",
     "HTTPRoutePathRedirect",
     "HTTPRoutePathRewrite",
     "HTTPRoutePortRedirect",
     "HTTPRouteQueryParamMatching",
+    "HTTPRouteRequestMirror",
+    "HTTPRouteRequestMultipleMirrors",
+    "HTTPRouteRequestPercentageMirror",
     "HTTPRouteRequestTimeout",
     "HTTPRouteResponseHeaderModification",
     "HTTPRouteSchemeRedirect",
+    "ListenerSet",
     "ReferenceGrant",
+    "TCPRoute",
+    "TLSRoute",
+    "TLSRouteModeMixed",
+    "TLSRouteModeTerminate",
+    "UDPRoute",
 ];
+/// This condition is present only while it is true.
+const INSECURE_MODE: &str = "InsecureFrontendValidationMode";
 
 pub(super) fn plan_class(caches: &Caches, name: &str, now: Timestamp) -> Option<Write> {
     let class = caches.own_class(name)?;
     let conditions = Conditions { held: &class.status, generation: class.metadata.generation, now };
     let problem = Problem::new("InvalidParameters", "spec.parametersRef is not supported");
     let accepted = conditions.unless("Accepted", class.spec.parameters_ref.is_some().then_some(&problem));
-    let mut status = changed(&class.status, json!({"conditions": conditions.list(vec![accepted])}))?;
-    // Not compared, since older CRDs drop the field.
-    status["supportedFeatures"] = FEATURES.iter().map(|name| json!({"name": name})).collect();
+    let mut status = json!({"conditions": conditions.list(vec![accepted])});
+    let features: Value = FEATURES.iter().map(|name| json!({"name": name})).collect();
+    // Older CRDs drop the field.
+    let is_outdated =
+        items(&class.status["supportedFeatures"]).next().is_some() && class.status["supportedFeatures"] != features;
+    if !is_outdated {
+        status = changed(&class.status, status)?;
+    }
+    status["supportedFeatures"] = features;
     Some(Write::ClassStatus(class, status))
 }
 
@@ -68,26 +96,54 @@ pub(super) fn plan_gateway(caches: &Caches, object: &ObjectKey, now: Timestamp) 
             .collect();
     };
     let refusal = listeners::refusal(caches, &gateway);
-    let mut tls = Default::default();
-    let mut checked: Vec<Checked> =
-        gateway.spec.listeners.iter().map(|listener| listeners::check(caches, &gateway, listener, &mut tls)).collect();
-    let mut part = Part { rank: rank(&gateway.metadata), certificates: tls.1.into_used(), ..Part::default() };
-    for one in &mut checked {
-        one.open.take_if(|_| refusal.is_some());
-        part.listeners.extend(one.open.clone());
+    let parent = Parent { gateway: gateway.clone(), set: None };
+    let (checked, part, unresolved) = parent.check(caches, Claims::default(), refusal.is_none());
+    let sets = if refusal.is_none() { listener_set::allowed(caches, &gateway) } else { Vec::new() };
+    let mut exposure = exposure_without_ports(&gateway);
+    let open = gateway.spec.listeners.iter().zip(&checked).filter(|(_, one)| one.is_open).map(|(listener, _)| listener);
+    add_ports(caches, &parent, open, &mut exposure);
+    sets.iter().for_each(|set| add_ports(caches, set, listener_set::open(set), &mut exposure));
+
+    let mut status = status(caches, &gateway, [refusal, unresolved], &parent.summarize(caches, &checked, now), now);
+    // Older CRDs drop the field, but then the Gateway allows no sets.
+    if !gateway.spec.allowed_listeners.namespaces.from.is_empty() || !gateway.status["attachedListenerSets"].is_null() {
+        status["attachedListenerSets"] =
+            sets.iter().flat_map(|it| &it.set).filter(|it| holds(&it.status, "Accepted")).count().into();
     }
-    let status = changed(&gateway.status, status(caches, &key, &gateway, refusal, &checked, now));
-    let mut writes = Vec::from_iter(status.map(|status| Write::GatewayStatus(gateway.clone(), status)));
+    let mut writes =
+        Vec::from_iter(changed(&gateway.status, status).map(|it| Write::GatewayStatus(gateway.clone(), it)));
     writes.extend(plan_part(caches, &key, Some(&part).filter(|part| !part.listeners.is_empty())));
-    writes.extend(exposure::plan(caches, &key, &wanted_exposure(&gateway, &part)));
+    writes.extend(exposure::plan(caches, &key, &exposure));
     writes
+}
+
+/// Adds the ports of open listeners. A port that is taken keeps its kind, since the status of a
+/// ListenerSet may be outdated.
+fn add_ports<'a>(caches: &Caches, parent: &Parent, open: impl Iterator<Item = &'a Listener>, exposure: &mut Exposure) {
+    let mut attached = None;
+    for listener in open {
+        let port = (listener.port, if listener.transport() == Some(Transport::Udp) { "UDP" } else { "TCP" });
+        let socket = parent.socket(listener);
+        if exposure.forwarded.contains_key(&port) || (port.1 == "TCP" && exposure.sockets.contains(&socket)) {
+            continue;
+        }
+        if !listener.is_forwarded() {
+            exposure.sockets.insert(socket);
+            continue;
+        }
+        let attached = attached.get_or_insert_with(|| parent.attached(caches, &[RouteKind::Tcp, RouteKind::Udp]));
+        let oldest =
+            attached.get(listener.name.as_str()).and_then(|all| all.iter().min_by_key(|it| rank(&it.1.metadata)));
+        let endpoints = oldest.map(|(kind, route)| forwarding::endpoints(caches, *kind, route));
+        exposure.forwarded.insert(port, endpoints.unwrap_or_default());
+    }
 }
 
 fn requested_addresses(gateway: &Gateway) -> Vec<&str> {
     gateway.spec.addresses.iter().map(|address| address.value.as_str()).filter(|value| !value.is_empty()).collect()
 }
 
-fn wanted_exposure(gateway: &Gateway, part: &Part) -> Exposure {
+fn exposure_without_ports(gateway: &Gateway) -> Exposure {
     let infrastructure = gateway.spec.infrastructure.clone();
     let (mut labels, mut annotations) = (infrastructure.labels, infrastructure.annotations);
     // Longer names are not valid label values.
@@ -95,20 +151,7 @@ fn wanted_exposure(gateway: &Gateway, part: &Part) -> Exposure {
     let requested = requested_addresses(gateway).join(",");
     annotations.extend((!requested.is_empty()).then(|| (REQUESTED.to_owned(), requested)));
     let owner = Some(OwnerReference { block_owner_deletion: None, ..controller_reference(gateway) });
-    Exposure { sockets: part.listeners.iter().map(|one| one.socket.clone()).collect(), owner, labels, annotations }
-}
-
-/// The accepted routes of each listener.
-fn attached_routes<'a>(caches: &Caches, gateway: &'a Gateway) -> BTreeMap<&'a str, usize> {
-    let (key, mut counts) = (ObjectKey::of(gateway), BTreeMap::new());
-    for route in caches.routes_using.get(&format!("Gateway/{key}")).iter().filter(|route| route::is_accepted(route)) {
-        let parents = route::parents(route).filter(|parent| parent.key(namespace(route.as_ref())) == key);
-        let attached = parents.flat_map(|parent| listeners::attach(caches, gateway, route, parent).unwrap_or_default());
-        for name in attached.map(|listener| listener.name.as_str()).collect::<BTreeSet<_>>() {
-            *counts.entry(name).or_default() += 1;
-        }
-    }
-    counts
+    Exposure { owner, labels, annotations, ..Exposure::default() }
 }
 
 fn address_problem(caches: &Caches, key: &Key, gateway: &Gateway, addresses: &[String]) -> Option<Problem> {
@@ -122,59 +165,41 @@ fn address_problem(caches: &Caches, key: &Key, gateway: &Gateway, addresses: &[S
     Some(Problem::new(reason, format!("the Service {} {what}: {why}", exposure::service_key(key))))
 }
 
+/// The problems are why the Gateway is not served, and why its certificate for backends is not
+/// used.
 fn status(
     caches: &Caches,
-    key: &Key,
     gateway: &Gateway,
-    refusal: Option<Problem>,
-    checked: &[Checked],
+    [refusal, unresolved]: [Option<Problem>; 2],
+    summary: &Summary<'_>,
     now: Timestamp,
 ) -> Value {
-    let (generation, attached) = (gateway.metadata.generation, attached_routes(caches, gateway));
-    let (mut listeners, mut invalid, mut pending) = (Vec::new(), Vec::new(), None);
-    for (listener, one) in gateway.spec.listeners.iter().zip(checked) {
-        let held = items(&gateway.status["listeners"]).find(|held| held["name"] == listener.name.as_str());
-        let conditions = Conditions { held: held.unwrap_or(&Value::Null), generation, now };
-        let unprogrammed = match &one.open {
-            Some(open) if exposure::is_served(caches, &open.socket) => None,
-            Some(_) => Some(pending.insert(Problem::new("Pending", "no proxy is listening yet")).clone()),
-            None => {
-                invalid.push(listener.name.as_str());
-                Some(Problem::new("Invalid", "the listener or its Gateway is not valid"))
-            }
-        };
-        let conflicted = match &one.conflict {
-            Some(problem) => conditions.with("Conflicted", true, problem.reason, &problem.message),
-            None => conditions.with("Conflicted", false, "NoConflicts", ""),
-        };
-        let kind = listeners::takes_http_routes(listener).then(|| json!({"group": GROUP, "kind": "HTTPRoute"}));
-        listeners.push(json!({
-            "name": listener.name,
-            "supportedKinds": Vec::from_iter(kind),
-            "attachedRoutes": attached.get(listener.name.as_str()).unwrap_or(&0),
-            "conditions": conditions.list(vec![
-                conditions.unless("Accepted", one.unaccepted.as_ref().or(one.conflict.as_ref())),
-                conflicted,
-                conditions.unless("ResolvedRefs", one.unresolved.as_ref()),
-                conditions.unless("Programmed", unprogrammed.as_ref()),
-            ]),
-        }));
+    let key = Key::Gateway(ObjectKey::of(gateway));
+    let conditions = Conditions { held: &gateway.status, generation: gateway.metadata.generation, now };
+    let addresses = exposure::addresses(caches, &key);
+    let closed = (!summary.is_open()).then(|| Problem::new("Invalid", "no listener is open"));
+    let unprogrammed =
+        closed.or_else(|| summary.pending.clone()).or_else(|| address_problem(caches, &key, gateway, &addresses));
+    let unresolved =
+        unresolved.or_else(|| Some(Problem::new("ListenersNotResolved", &summary.unresolved.as_ref()?.message)));
+    let mut all = conditions.list(vec![
+        summary.accepted(&conditions, refusal.as_ref()),
+        conditions.unless("Programmed", unprogrammed.as_ref()),
+        conditions.unless("ResolvedRefs", unresolved.as_ref()),
+    ]);
+    all.retain(|one| one["type"] != INSECURE_MODE);
+    if frontend::has_insecure_fallback(gateway) {
+        all.push(conditions.with(
+            INSECURE_MODE,
+            true,
+            "ConfigurationChanged",
+            "clients without a valid certificate are served",
+        ));
     }
-    let conditions = Conditions { held: &gateway.status, generation, now };
-    let is_open = invalid.len() < checked.len();
-    let accepted = match refusal {
-        None if !invalid.is_empty() => {
-            conditions.with("Accepted", is_open, "ListenersNotValid", &format!("not valid: {}", invalid.join(", ")))
-        }
-        refusal => conditions.unless("Accepted", refusal.as_ref()),
-    };
-    let addresses = exposure::addresses(caches, key);
-    let closed = (!is_open).then(|| Problem::new("Invalid", "no listener is open"));
-    let unprogrammed = closed.or(pending).or_else(|| address_problem(caches, key, gateway, &addresses));
     let kind = |address: &str| if address.parse::<IpAddr>().is_ok() { "IPAddress" } else { "Hostname" };
     json!({
         "addresses": addresses.iter().take(16).map(|it| json!({"type": kind(it), "value": it})).collect::<Value>(),
-        "conditions": conditions.list(vec![accepted, conditions.unless("Programmed", unprogrammed.as_ref())]),
-        "listeners": listeners,
+        "conditions": all,
+        "listeners": summary.listeners,
     })
 }

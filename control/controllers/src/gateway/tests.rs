@@ -14,6 +14,7 @@ use super::budget::ROUTES_BYTES_MAX;
 use super::caches::Caches;
 use super::condition::items;
 use super::key::Key;
+use super::routes::RouteKind;
 use super::run::plan;
 use super::write::{Change, Write};
 use crate::objects::{ObjectKey, Objects, Writable};
@@ -31,13 +32,27 @@ fn put<K: Writable + DeserializeOwned>(objects: &Objects<K>, key: &str, mut obje
     let (namespace, name) = key.split_once('/').unwrap();
     let held = objects.get(&ObjectKey::new(namespace, name));
     let version = held.map_or(0, |held| held.meta().resource_version.as_ref().unwrap().parse().unwrap()) + 1_u32;
-    object["metadata"] = json!({"namespace": namespace, "name": name, "resourceVersion": version.to_string()});
+    for (field, value) in [("namespace", namespace), ("name", name), ("resourceVersion", &version.to_string())] {
+        object["metadata"][field] = value.into();
+    }
     objects.informer().record(from_value(object).unwrap());
+}
+
+fn put_route(caches: &Caches, kind: RouteKind, name: &str, mut route: Value) -> Key {
+    let (store, key) = (caches.routes.of(kind), ObjectKey::new("a", name));
+    let version =
+        store.get(&key).map_or(0, |it| it.metadata.resource_version.as_ref().unwrap().parse().unwrap()) + 1_u32;
+    route["metadata"] = json!({"namespace": "a", "name": name, "resourceVersion": version.to_string()});
+    store.record(from_value(route).unwrap());
+    Key::Route(kind, key)
 }
 
 fn status(caches: &Caches, key: &Key) -> Value {
     let found = plan(caches, key, Timestamp::UNIX_EPOCH).into_iter().find_map(|write| match write {
-        Write::GatewayStatus(_, status) | Write::RouteStatus(_, status) => Some(status),
+        Write::GatewayStatus(_, status)
+        | Write::SetStatus(_, status)
+        | Write::RouteStatus(_, _, status)
+        | Write::PolicyStatus(_, status) => Some(status),
         _ => None,
     });
     found.unwrap()
@@ -72,9 +87,10 @@ async fn invalid_listeners_report_conditions() {
         (https(3, "b", "far"), "Accepted NoConflicts RefNotPermitted Invalid"),
         (https(4, "a", "odd"), "Accepted NoConflicts InvalidCertificateRef Invalid"),
         (https(5, "a", "none"), "Accepted NoConflicts InvalidCertificateRef Invalid"),
-        (https(6, "a", "good"), "ProtocolConflict ProtocolConflict ResolvedRefs Invalid"),
-        (json!({"port": 6, "protocol": "HTTP"}), "ProtocolConflict ProtocolConflict ResolvedRefs Invalid"),
-        (json!({"port": 7, "protocol": "TCP"}), "UnsupportedProtocol NoConflicts ResolvedRefs Invalid"),
+        (https(6, "a", "good"), "ProtocolConflict ProtocolConflict ResolvedRefs ProtocolConflict"),
+        (json!({"port": 6, "protocol": "HTTP"}), "ProtocolConflict ProtocolConflict ResolvedRefs ProtocolConflict"),
+        (json!({"port": 7, "protocol": "SCTP"}), "UnsupportedProtocol NoConflicts ResolvedRefs Invalid"),
+        (json!({"port": 1, "protocol": "UDP"}), "Accepted NoConflicts ResolvedRefs Programmed"),
         (
             json!({"port": 8, "protocol": "HTTP", "allowedRoutes": kinds}),
             "Accepted NoConflicts InvalidRouteKinds Pending",
@@ -87,7 +103,7 @@ async fn invalid_listeners_report_conditions() {
     let key = Key::Gateway(ObjectKey::new("a", "front"));
     let written = status(&caches, &key);
     assert_eq!(items(&written["listeners"]).map(reasons).collect::<Vec<_>>(), cases.map(|(_, expected)| expected));
-    assert_eq!(reasons(&written), "ListenersNotValid Pending");
+    assert_eq!(reasons(&written), "ListenersNotValid Pending ListenersNotResolved");
 
     gateway["status"] = written;
     put(&caches.gateways, "a/front", gateway.clone());
@@ -95,13 +111,15 @@ async fn invalid_listeners_report_conditions() {
     let [Write::Namespace, Write::Secret(_), Write::Service(service)] = &later[..] else { panic!("other writes") };
     let Change::Create(service) = service.as_ref() else { panic!("there is no Service yet") };
     let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-    assert_eq!(ports.map(|port| port.port).collect::<Vec<_>>(), [1, 2, 8]);
+    assert_eq!(ports.map(|port| port.port).collect::<Vec<_>>(), [1, 2, 8, 1]);
 
-    // A Gateway that asks for client certificate validation is not served without it.
-    gateway["spec"]["tls"] = json!({"frontend": {}});
+    // A listener that must validate client certificates is not served without a CA.
+    let validation = json!({"caCertificateRefs": [{"kind": "ConfigMap", "name": "none"}]});
+    gateway["spec"]["tls"] = json!({"frontend": {"default": {"validation": validation}, "perPort": [{"port": 2}]}});
     put(&caches.gateways, "a/front", gateway);
-    assert_eq!(reasons(&status(&caches, &key)), "Invalid Invalid");
-    assert_eq!(plan(&caches, &key, Timestamp::MAX).len(), 1);
+    let listeners = &status(&caches, &key)["listeners"];
+    assert_eq!(reasons(&listeners[0]), "NoValidCACertificate NoConflicts InvalidCACertificateRef Invalid");
+    assert_eq!(reasons(&listeners[1]), "Accepted NoConflicts ResolvedRefs Pending");
 }
 
 #[tokio::test]
@@ -148,8 +166,7 @@ async fn routes_say_why_they_are_not_served() {
             json!({"group": GROUP, "kind": "Gateway", "namespace": "b", "name": "front", "sectionName": section});
         let rules = if rule.is_array() { rule } else { json!([rule]) };
         let spec = json!({"parentRefs": [parent], "hostnames": ["a.test"], "rules": rules});
-        put(&caches.routes, "a/route", json!({"spec": spec, "status": {"parents": [foreign]}}));
-        let key = Key::Route(ObjectKey::new("a", "route"));
+        let key = put_route(&caches, RouteKind::Http, "route", json!({"spec": spec, "status": {"parents": [foreign]}}));
         let parents = &status(&caches, &key)["parents"];
         assert_eq!((&parents[0], &parents[1]["parentRef"]), (&foreign, &parent));
         assert_eq!(reasons(&parents[1]), expected, "{spec}");
@@ -160,8 +177,15 @@ async fn routes_say_why_they_are_not_served() {
 
 /// The part that an Ingress is translated to, and its warnings.
 fn translated(caches: &Caches, spec: &Value) -> (Part, Vec<String>) {
+    annotated(caches, spec, &[])
+}
+
+/// With annotations of ingress-nginx.
+fn annotated(caches: &Caches, spec: &Value, annotations: &[(&str, &str)]) -> (Part, Vec<String>) {
     put(&caches.ingress_classes, "/skep", json!({"spec": {"controller": GATEWAY_CONTROLLER}}));
-    put(&caches.ingresses, "a/web", json!({"spec": spec}));
+    let all: Value =
+        annotations.iter().map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), *value)).collect();
+    put(&caches.ingresses, "a/web", json!({"metadata": {"annotations": all}, "spec": spec}));
     let (mut part, mut warnings) = (None, Vec::new());
     for write in plan(caches, &Key::Ingress(ObjectKey::new("a", "web")), Timestamp::UNIX_EPOCH) {
         match write {
@@ -233,4 +257,162 @@ async fn the_namespace_that_serves_a_host_first_owns_it() {
     assert_eq!(serve("a", &wanted, ""), wanted);
     serve("owner", &["shop.test"], "");
     assert_eq!(serve("a", &wanted, ""), ["x.apps.test", "own.test", ""], "a grant can be taken back");
+}
+
+#[tokio::test]
+async fn an_ingress_whose_restrictions_cannot_be_enforced_keeps_its_paths_closed() {
+    let caches = caches();
+    put(&caches.services, "a/web", json!({"spec": {"ports": [{"port": 80}]}}));
+    let passwords = skep_informer::Informer::new();
+    let metadata = json!({"namespace": "a", "name": "users", "resourceVersion": "1"});
+    passwords
+        .record(from_value(json!({"metadata": metadata, "data": {"auth": ByteString(b"a:{SHA}h".into())}})).unwrap());
+    assert!(caches.passwords.set(passwords).is_ok());
+    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+    let paths = ["/admin(?!x)", "/b", "/.well-known/acme-challenge/t"]
+        .map(|path| json!({"path": path, "pathType": "Prefix", "backend": backend}));
+    let spec = json!({"ingressClassName": "skep", "rules": [{"http": {"paths": paths}}]});
+    let basic = |secret| vec![("auth-type", "basic"), ("auth-secret", secret)];
+    for (annotations, refusal) in [
+        (basic("users"), None),
+        (basic("none"), Some("Secret a/none: does not exist")),
+        (basic("b/users"), Some("must be in the namespace")),
+        (vec![("auth-url", "http://web.a.svc.cluster.local/")], None),
+        (vec![("auth-url", "http://none.a.svc.cluster.local/")], Some("Service a/none does not exist")),
+        (vec![("auth-url", "https://$host/auth")], Some("no wildcard")),
+        (vec![("server-snippet", "deny all;")], Some("may restrict access")),
+    ] {
+        let (part, warnings) = annotated(&caches, &spec, &[&annotations[..], &[("use-regex", "true")]].concat());
+        let rules = Vec::from_iter(
+            part.routes[0].rules.iter().map(|it| (it.matches[0].path(), it.backends.len(), it.is_exempt)),
+        );
+        let served = usize::from(refusal.is_none());
+        assert_eq!(
+            rules,
+            [("/admin", 0, false), ("/b", served, false), ("/.well-known/acme-challenge/t", served, true)]
+        );
+        assert!(warnings[0].contains(refusal.unwrap_or("look-around")), "{warnings:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_oldest_tcp_route_becomes_weighted_endpoints() {
+    let caches = caches();
+    let listeners = json!([{"name": "db", "port": 5432, "protocol": "TCP"}]);
+    put(
+        &caches.gateways,
+        "a/front",
+        json!({"metadata": {"uid": "1"}, "spec": {"gatewayClassName": "skep", "listeners": listeners}}),
+    );
+    for (name, ips) in [("old", &["10.0.0.1", "10.0.0.2"][..]), ("new", &["10.0.0.3"]), ("off", &["10.0.0.4"])] {
+        put(&caches.services, &format!("a/{name}"), json!({"spec": {"ports": [{"port": 80}]}}));
+        let endpoints: Value = ips.iter().map(|ip| json!({"addresses": [ip]})).collect();
+        let metadata = json!({"labels": {"kubernetes.io/service-name": name}});
+        let slice =
+            json!({"metadata": metadata, "addressType": "IPv4", "endpoints": endpoints, "ports": [{"port": 8080}]});
+        put(&caches.slices, &format!("a/{name}"), slice);
+    }
+    for (name, weights) in [("first", [8, 2, 0]), ("second", [0, 0, 1])] {
+        let backend = |(name, weight)| json!({"kind": "Service", "name": name, "port": 80, "weight": weight});
+        let backends: Value = ["old", "new", "off"].into_iter().zip(weights).map(backend).collect();
+        let spec = json!({"parentRefs": [{"group": GROUP, "kind": "Gateway", "name": "front"}], "rules": [{"backendRefs": backends}]});
+        let key = put_route(&caches, RouteKind::Tcp, name, json!({"spec": spec}));
+        put_route(&caches, RouteKind::Tcp, name, json!({"spec": spec, "status": status(&caches, &key)}));
+    }
+    let writes = || plan(&caches, &Key::Gateway(ObjectKey::new("a", "front")), Timestamp::UNIX_EPOCH);
+    let [Write::GatewayStatus(_, status), Write::Service(service)] = &writes()[..] else { panic!("other writes") };
+    let Change::Create(service) = &**service else { panic!("there is no Service yet") };
+    assert_eq!(
+        (&status["listeners"][0]["attachedRoutes"], &json!(service)["spec"]["externalTrafficPolicy"]),
+        (&json!(2), &json!("Cluster"))
+    );
+    put(&caches.services, &ObjectKey::of(service).to_string(), json!(service));
+    let [_, Write::Slice(slice)] = &writes()[..] else { panic!("other writes") };
+    let Change::Create(slice) = &**slice else { panic!("there is no slice yet") };
+    assert_eq!(
+        json!(slice)["metadata"]["annotations"][skep_balancing::WEIGHTS],
+        "10.0.0.1=1000,10.0.0.2=1000,10.0.0.3=500"
+    );
+    assert_eq!(json!(slice.ports), json!([{"name": "port-5432", "port": 8080, "protocol": "TCP"}]));
+}
+
+#[tokio::test]
+async fn listener_sets_get_only_what_is_allowed_and_free() {
+    let caches = caches();
+    let listener = |protocol: &str, hostname: &str| json!({"name": hostname, "port": 80, "protocol": protocol, "hostname": hostname});
+    let spec = json!({"gatewayClassName": "skep", "listeners": [listener("HTTP", "own")], "allowedListeners": {"namespaces": {"from": "Same"}}});
+    put(&caches.gateways, "b/front", json!({"spec": spec}));
+    let parent = json!({"group": GROUP, "kind": "Gateway", "namespace": "b", "name": "front"});
+    for (key, listeners, expected) in [
+        ("a/stranger", vec![listener("HTTP", "x")], "NotAllowed: Accepted"),
+        (
+            "b/1",
+            vec![listener("TCP", "tcp"), listener("HTTP", "x"), listener("HTTP", "own")],
+            "ListenersNotValid: ProtocolConflict Accepted HostnameConflict",
+        ),
+        ("b/2", vec![listener("HTTP", "x"), listener("HTTP", "y")], "ListenersNotValid: HostnameConflict Accepted"),
+    ] {
+        put(&caches.sets, key, json!({"spec": {"parentRef": parent, "listeners": listeners}}));
+        let (namespace, name) = key.split_once('/').unwrap();
+        let key = Key::ListenerSet(ObjectKey::new(namespace, name));
+        let (status, accepted) =
+            (status(&caches, &key), |it: &Value| it["conditions"][0]["reason"].as_str().unwrap().to_owned());
+        let listeners = Vec::from_iter(items(&status["listeners"]).map(accepted));
+        assert_eq!(format!("{}: {}", accepted(&status), listeners.join(" ")), expected);
+        let is_served = plan(&caches, &key, Timestamp::MAX).iter().any(|write| matches!(write, Write::Secret(_)));
+        assert_eq!(is_served, namespace == "b");
+    }
+}
+
+#[tokio::test]
+async fn a_backend_with_an_invalid_tls_policy_gets_no_requests() {
+    let caches = caches();
+    let listeners = json!([{"name": "http", "port": 80, "protocol": "HTTP"}]);
+    put(&caches.gateways, "a/front", json!({"spec": {"gatewayClassName": "skep", "listeners": listeners}}));
+    put(&caches.services, "a/web", json!({"spec": {"ports": [{"name": "https", "port": 443}]}}));
+    let rules = json!([{"backendRefs": [{"kind": "Service", "name": "web", "port": 443}]}]);
+    let spec = json!({"parentRefs": [{"group": GROUP, "kind": "Gateway", "name": "front"}], "rules": rules});
+    let route = put_route(&caches, RouteKind::Http, "web", json!({"spec": spec}));
+    let system = json!({"hostname": "web.test", "wellKnownCACertificates": "System"});
+    let missing = json!({"hostname": "web.test", "caCertificateRefs": [{"kind": "ConfigMap", "name": "none"}]});
+    for (name, section, validation, expected) in [
+        ("1", None, &system, ["Accepted ResolvedRefs", "Accepted ResolvedRefs"]),
+        ("2", None, &missing, ["Conflicted InvalidCACertificateRef", "Accepted ResolvedRefs"]),
+        (
+            "3",
+            Some("https"),
+            &missing,
+            ["NoValidCACertificate InvalidCACertificateRef", "Accepted InvalidCACertificateRef"],
+        ),
+    ] {
+        let targets = json!([{"kind": "Service", "name": "web", "sectionName": section}]);
+        put(&caches.policies, &format!("a/{name}"), json!({"spec": {"targetRefs": targets, "validation": validation}}));
+        let policy = status(&caches, &Key::Policy(ObjectKey::new("a", name)));
+        assert_eq!([reasons(&policy["ancestors"][0]), reasons(&status(&caches, &route)["parents"][0])], expected);
+    }
+}
+
+#[test]
+fn a_reference_cannot_have_the_key_of_another_object() {
+    let [own, other] =
+        [("a", "front"), ("", "a/front")].map(|(namespace, name)| Key::Gateway(ObjectKey::new(namespace, name)));
+    assert_eq!([own.is_valid(), other.is_valid()], [true, false]);
+}
+
+#[tokio::test]
+async fn the_older_of_an_http_and_a_grpc_route_gets_a_hostname() {
+    let caches = caches();
+    let listeners = json!([{"name": "http", "port": 80, "protocol": "HTTP"}]);
+    put(&caches.gateways, "a/front", json!({"spec": {"gatewayClassName": "skep", "listeners": listeners}}));
+    for (kind, name, hostname, expected) in [
+        (RouteKind::Http, "1", "*.a.test", "Accepted"),
+        (RouteKind::Grpc, "2", "x.a.test", "HostnameConflict"),
+        (RouteKind::Grpc, "3", "b.test", "Accepted"),
+        (RouteKind::Http, "4", "x.a.test", "Accepted"),
+    ] {
+        let spec = json!({"parentRefs": [{"group": GROUP, "kind": "Gateway", "name": "front"}], "hostnames": [hostname], "rules": [{}]});
+        let status = status(&caches, &put_route(&caches, kind, name, json!({"spec": spec})));
+        assert_eq!(reasons(&status["parents"][0]), format!("{expected} ResolvedRefs"));
+        put_route(&caches, kind, name, json!({"spec": spec, "status": status}));
+    }
 }

@@ -4,13 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 use k8s_openapi::api::core::v1::Service;
-use skep_informer::Change;
+use skep_informer::{Change, Informer};
 use skep_reconcile::WorkQueue;
 
-use super::api::{Gateway, HTTPRoute};
-use super::caches::{Caches, MADE};
+use super::api::{BackendTLSPolicy, Gateway, ListenerSet, Route};
+use super::caches::{Caches, MADE, service_of};
+use super::condition::holds;
 use super::key::Key;
-use super::{exposure, hosts, proxies, route};
+use super::listeners::{self, Claims};
+use super::routes::RouteKind;
+use super::{backend_tls, exposure, hosts, listener_set, proxies, route};
 use crate::objects::{ObjectKey, Objects, Writable, name, namespace};
 
 /// Adds keys to the queue.
@@ -22,27 +25,119 @@ struct Waker<'a> {
 
 impl Waker<'_> {
     fn key(&self, key: Key) {
-        self.queue.add(key, self.cause);
+        if key.is_valid() {
+            self.queue.add(key, self.cause);
+        }
     }
 
-    /// The route, and the Gateways that count it.
-    fn route(&self, route: &HTTPRoute) {
-        self.key(Key::Route(ObjectKey::of(route)));
-        route::parents(route).for_each(|parent| self.key(Key::Gateway(parent.key(namespace(route)))));
+    /// The route, and what shows it: the status of its backends' policies, and for a forwarded one
+    /// the Service of its Gateway.
+    fn route(&self, kind: RouteKind, route: &Route) {
+        self.key(Key::Route(kind, route.key()));
+        if kind.is_forwarded() {
+            return self.parents(route);
+        }
+        for backend in route.spec.rules.iter().flat_map(|rule| rule.references()) {
+            self.policies(&format!("Service/{}", backend.key(route.namespace())));
+        }
     }
 
-    /// The Gateway, and its routes.
+    /// The Gateways and ListenerSets that count a route.
+    fn parents(&self, route: &Route) {
+        for parent in &route.spec.parent_refs {
+            let key = parent.key(route.namespace());
+            match parent.kind.as_str() {
+                "Gateway" => self.key(Key::Gateway(key)),
+                _ => self.caches.sets.get(&key).iter().for_each(|set| self.set(set)),
+            }
+        }
+    }
+
+    fn route_change(&self, kind: RouteKind, [old, new]: [Option<&Route>; 2]) {
+        // Counting takes all routes of a parent, so it is left out when only rules change.
+        let attachment = |route: &Route| {
+            (serde_json::json!([route.spec.parent_refs, route.spec.hostnames]), route::is_accepted(route))
+        };
+        let is_moved = old.map(attachment) != new.map(attachment);
+        for route in old.into_iter().chain(new) {
+            self.route(kind, route);
+            if is_moved {
+                self.parents(route);
+                route::rivals(self.caches, kind, route)
+                    .for_each(|(kind, rival)| self.key(Key::Route(kind, rival.key())));
+            }
+        }
+    }
+
+    /// The Gateway, its ListenerSets, and the routes of both.
     fn gateway(&self, gateway: &Gateway) {
-        self.key(Key::Gateway(ObjectKey::of(gateway)));
-        self.users(&format!("Gateway/{}", ObjectKey::of(gateway)));
+        let key = ObjectKey::of(gateway);
+        self.users(&format!("Gateway/{key}"));
+        self.sets_of(&key).iter().for_each(|set| self.users(&format!("ListenerSet/{}", ObjectKey::of(&**set))));
+        self.key(Key::Gateway(key));
     }
 
-    /// Everything with this index key.
+    fn sets_of(&self, gateway: &ObjectKey) -> Vec<Arc<ListenerSet>> {
+        self.caches.sets_using.get(&format!("Gateway/{gateway}"))
+    }
+
+    /// The ListenerSet, and the Gateway that opens its ports.
+    fn set(&self, set: &ListenerSet) {
+        self.key(Key::ListenerSet(ObjectKey::of(set)));
+        self.key(Key::Gateway(set.spec.parent_ref.key(namespace(set))));
+    }
+
+    /// Also the ListenerSets that conflict with it, and its routes if it `is_new`.
+    fn set_change(&self, set: &ListenerSet, is_new: bool) {
+        self.set(set);
+        let gateway = set.spec.parent_ref.key(namespace(set));
+        if self.caches.own_gateway(&gateway).is_some_and(|it| listeners::allows(self.caches, &it, set)) {
+            let mut claims = Claims::default();
+            claims.add_all(&set.spec.listeners);
+            let conflicts =
+                |other: &&Arc<ListenerSet>| other.spec.listeners.iter().any(|it| claims.conflict(it).is_some());
+            self.sets_of(&gateway).iter().filter(conflicts).for_each(|other| self.set(other));
+        } else if is_new {
+            // It may have been allowed before.
+            self.sets_of(&gateway).iter().filter(|it| listener_set::has_conflict(it)).for_each(|other| self.set(other));
+        }
+        if is_new {
+            self.users(&format!("ListenerSet/{}", ObjectKey::of(set)));
+        }
+    }
+
+    /// The policy, and what uses its Services.
+    fn policy(&self, policy: &BackendTLSPolicy) {
+        self.key(Key::Policy(ObjectKey::of(policy)));
+        for used in backend_tls::targets(policy).map(|(service, _)| format!("Service/{service}")) {
+            self.policies(&used);
+            self.users(&used);
+        }
+    }
+
+    fn policies(&self, used: &str) {
+        self.caches.policies_using.get(used).iter().for_each(|it| self.key(Key::Policy(ObjectKey::of(it.as_ref()))));
+    }
+
+    /// Everything with this index key, except policies.
     fn users(&self, used: &str) {
-        let Caches { gateways_using, routes_using, ingresses_using, .. } = self.caches;
-        gateways_using.get(used).iter().for_each(|it| self.key(Key::Gateway(ObjectKey::of(it.as_ref()))));
-        routes_using.get(used).iter().for_each(|it| self.key(Key::Route(ObjectKey::of(it.as_ref()))));
+        let Caches { gateways_using, sets_using, routes, ingresses_using, .. } = self.caches;
+        for gateway in gateways_using.get(used).iter().map(|it| ObjectKey::of(it.as_ref())) {
+            // Their parts have the Gateway's CAs and client certificate.
+            self.sets_of(&gateway).iter().for_each(|set| self.set(set));
+            self.key(Key::Gateway(gateway));
+        }
+        sets_using.get(used).iter().for_each(|set| self.set(set));
+        routes.using(used).for_each(|(kind, route)| self.route(kind, &route));
         ingresses_using.get(used).iter().for_each(|it| self.key(Key::Ingress(ObjectKey::of(it.as_ref()))));
+    }
+
+    /// The ListenerSets and routes of a namespace whose labels have changed.
+    fn namespace(&self, name: &str) {
+        self.caches.sets.list(name).iter().for_each(|set| self.set_change(set, true));
+        for kind in RouteKind::ALL {
+            self.caches.routes.of(kind).list(name).iter().for_each(|it| self.route_change(kind, [None, Some(it)]));
+        }
     }
 
     /// The Ingresses of other namespaces that depend on who owns a host.
@@ -62,12 +157,22 @@ impl Waker<'_> {
     /// The proxies, and every key whose Service points at them.
     fn exposures(&self) {
         self.key(Key::Proxies);
-        self.caches.services_made.get(MADE).iter().filter_map(|it| Key::of(&it.metadata)).for_each(|key| self.key(key));
+        for key in self.caches.services_made.get(MADE).iter().filter_map(|it| Key::of(&it.metadata)) {
+            if let Key::Gateway(gateway) = &key {
+                self.sets_of(gateway)
+                    .iter()
+                    .filter(|set| !holds(&set.status, "Programmed"))
+                    .for_each(|set| self.set(set));
+            }
+            self.key(key);
+        }
     }
 
     fn service(&self, change: &Change<Service>) {
         let Some(service) = change.latest() else { return };
-        self.users(&format!("Service/{}", ObjectKey::of(service.as_ref())));
+        let used = format!("Service/{}", ObjectKey::of(service.as_ref()));
+        self.users(&used);
+        self.policies(&used);
         let Some(key) = change.each().find_map(|service| Key::of(&service.metadata)) else { return };
         if key == Key::Ingresses {
             self.ingresses();
@@ -86,13 +191,27 @@ struct Triggers(Weak<Caches>, WorkQueue<Key>);
 
 impl Triggers {
     fn on<K: Writable>(&self, objects: &Objects<K>, cause: &'static str, wake: fn(&Waker<'_>, &Change<K>)) {
-        let (caches, queue) = (self.0.clone(), self.1.clone());
-        objects.informer().on_change(move |change| {
-            if let Some(caches) = caches.upgrade() {
-                wake(&Waker { caches: &caches, queue: &queue, cause }, change);
-            }
-        });
+        let waker = self.waker(cause);
+        objects.informer().on_change(move |change| waker(&|waker| wake(waker, change)));
     }
+
+    /// A function that calls its argument, unless the controller has stopped.
+    fn waker(&self, cause: &'static str) -> impl Fn(&dyn Fn(&Waker<'_>)) + Send + Sync + use<> {
+        let (caches, queue) = (self.0.clone(), self.1.clone());
+        move |wake| caches.upgrade().iter().for_each(|caches| wake(&Waker { caches, queue: &queue, cause }))
+    }
+}
+
+/// For a cache of ConfigMaps or Secrets.
+pub(super) fn watch_referenced<K: Writable>(caches: &Arc<Caches>, queue: &WorkQueue<Key>, informer: &Informer<K>) {
+    let waker = Triggers(Arc::downgrade(caches), queue.clone()).waker("reference");
+    informer.on_change(move |change| {
+        let Some(used) = change.latest().map(|it| format!("{}/{}", K::kind(&()), ObjectKey::of(&**it))) else { return };
+        waker(&|wake| {
+            wake.users(&used);
+            wake.caches.policies_using.get(&used).iter().for_each(|policy| wake.policy(policy));
+        });
+    });
 }
 
 /// Whether the object was created or deleted, or `differs` holds for its two versions.
@@ -100,25 +219,48 @@ fn matters<K>(change: &Change<K>, differs: impl Fn(&K, &K) -> bool) -> bool {
     change.old.as_ref().zip(change.new.as_ref()).is_none_or(|(old, new)| differs(old, new))
 }
 
+/// Whether the spec or the annotations differ.
+fn is_edited<K: Writable>(old: &K, new: &K) -> bool {
+    (old.meta().generation, &old.meta().annotations) != (new.meta().generation, &new.meta().annotations)
+}
+
 pub(super) fn watch(caches: &Arc<Caches>, queue: &WorkQueue<Key>) {
     let triggers = Triggers(Arc::downgrade(caches), queue.clone());
+    watch_gateway_api(caches, &triggers);
+    watch_others(caches, &triggers);
+}
+
+fn watch_gateway_api(caches: &Caches, triggers: &Triggers) {
     triggers.on(&caches.classes, "GatewayClass", |wake, change| {
         let Some(class) = change.latest().map(|class| name(class.as_ref())) else { return };
         wake.key(Key::Class(class.to_owned()));
         wake.caches.gateways_using.get(&format!("GatewayClass/{class}")).iter().for_each(|it| wake.gateway(it));
     });
     triggers.on(&caches.gateways, "Gateway", |wake, change| match change.latest() {
-        Some(it) if matters(change, |old, new| old.metadata.generation != new.metadata.generation) => wake.gateway(it),
+        Some(it) if matters(change, is_edited) => wake.gateway(it),
         Some(it) => wake.key(Key::Gateway(ObjectKey::of(it.as_ref()))),
         None => {}
     });
-    triggers.on(&caches.routes, "HTTPRoute", |wake, change| change.each().for_each(|route| wake.route(route)));
+    triggers.on(&caches.sets, "ListenerSet", |wake, change| {
+        change.each().for_each(|set| wake.set_change(set, matters(change, is_edited)));
+    });
+    for kind in RouteKind::ALL {
+        let waker = triggers.waker(kind.name());
+        caches.routes.of(kind).on_change(Box::new(move |change| waker(&|wake| wake.route_change(kind, change))));
+    }
+    triggers.on(&caches.policies, "BackendTLSPolicy", |wake, change| match matters(change, is_edited) {
+        true => change.each().for_each(|policy| wake.policy(policy)),
+        false => change.each().for_each(|policy| wake.key(Key::Policy(ObjectKey::of(&**policy)))),
+    });
     triggers.on(&caches.grants, "ReferenceGrant", |wake, change| {
         change.latest().into_iter().for_each(|it| wake.users(&format!("ReferenceGrant/{}", namespace(it.as_ref()))));
     });
+}
+
+fn watch_others(caches: &Caches, triggers: &Triggers) {
     triggers.on(&caches.namespaces, "Namespace", |wake, change| {
         if let Some(it) = change.latest().filter(|_| matters(change, |a, b| a.metadata.labels != b.metadata.labels)) {
-            wake.caches.routes.list(name(it.as_ref())).iter().for_each(|route| wake.route(route));
+            wake.namespace(name(it.as_ref()));
         }
     });
     triggers.on(&caches.ingress_classes, "IngressClass", |wake, _| wake.ingresses());
@@ -144,6 +286,10 @@ pub(super) fn watch(caches: &Arc<Caches>, queue: &WorkQueue<Key>) {
         change.each().filter_map(|it| Key::of(&it.metadata)).for_each(|key| wake.key(key));
     });
     triggers.on(&caches.slices, "EndpointSlice", |wake, change| {
+        for used in change.each().filter_map(|it| service_of(it)).map(|service| format!("Service/{service}")) {
+            let routes = [RouteKind::Tcp, RouteKind::Udp].map(|kind| wake.caches.routes.of(kind).using(&used));
+            routes.iter().flatten().for_each(|route| wake.parents(route));
+        }
         change.each().filter_map(|it| Key::of(&it.metadata)).for_each(|key| wake.key(key));
     });
     triggers.on(&caches.pools, "LoadBalancerIPPool", |wake, _| wake.exposures());

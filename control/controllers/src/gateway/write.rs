@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::{Node, Secret, Service};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::api::rbac::v1::RoleBinding;
@@ -11,11 +11,14 @@ use kube::Resource;
 use serde_json::{Value, json};
 use skep_httproute::{NAMESPACE, PART_KEY, Part};
 
-use super::api::{Gateway, GatewayClass, HTTPRoute};
+use super::api::{BackendTLSPolicy, Gateway, GatewayClass, ListenerSet, Route};
 use super::caches::Caches;
 use super::condition::Problem;
 use super::key::Key;
+use super::routes::RouteKind;
 use crate::objects::ObjectKey;
+
+const SECRET_BYTES_MAX: usize = 1 << 20;
 
 pub(super) enum Write {
     /// Creates the namespace of the proxies.
@@ -28,10 +31,12 @@ pub(super) enum Write {
     Node(Arc<Node>, bool),
     ClassStatus(Arc<GatewayClass>, Value),
     GatewayStatus(Arc<Gateway>, Value),
-    RouteStatus(Arc<HTTPRoute>, Value),
+    SetStatus(Arc<ListenerSet>, Value),
+    RouteStatus(RouteKind, Arc<Route>, Value),
+    PolicyStatus(Arc<BackendTLSPolicy>, Value),
     IngressStatus(Arc<Ingress>, Value),
-    /// An event, since an Ingress has no conditions.
-    Warning(Arc<Ingress>, Problem),
+    /// An event, since Ingresses and their classes have no conditions.
+    Warning(Box<ObjectReference>, Problem),
 }
 
 pub(super) enum Change<K> {
@@ -64,10 +69,13 @@ pub(super) fn held_part(caches: &Caches, key: &Key) -> Option<Arc<Secret>> {
 
 /// Stores or removes the part of a key.
 pub(super) fn plan_part(caches: &Caches, key: &Key, part: Option<&Part>) -> Vec<Write> {
-    let wanted = part.map(|part| Secret {
+    // If the write failed, the former part would stay, with references that are no longer
+    // permitted.
+    let json = part.map(|part| json!(part).to_string().into_bytes()).filter(|json| json.len() < SECRET_BYTES_MAX);
+    let wanted = json.map(|json| Secret {
         metadata: key.mark(&ObjectKey::new(NAMESPACE, &key.secret_name())),
         type_: Some("skep.io/routes".to_owned()),
-        data: Some([(PART_KEY.to_owned(), ByteString(json!(part).to_string().into_bytes()))].into()),
+        data: Some([(PART_KEY.to_owned(), ByteString(json))].into()),
         ..Secret::default()
     });
     let lacks_namespace = part.is_some() && caches.namespaces.get(&ObjectKey::new("", NAMESPACE)).is_none();

@@ -35,7 +35,17 @@ pub(super) fn roles() -> Vec<ClusterRole> {
     // Nodes create and delete local volumes for the controller (ADR 194).
     all.push(rule(&["delete", "update"], &[CORE], &["nodes/volumes"]));
     // Gateways and Ingresses (ADR 280), and the finalizers of Services in a cloud (ADR 281).
-    let gateway_statuses = ["gatewayclasses/status", "gateways/status", "httproutes/status"];
+    let gateway_statuses = [
+        "backendtlspolicies/status",
+        "gatewayclasses/status",
+        "gateways/status",
+        "grpcroutes/status",
+        "httproutes/status",
+        "listenersets/status",
+        "tcproutes/status",
+        "tlsroutes/status",
+        "udproutes/status",
+    ];
     all.extend([
         rule(&["patch"], &["gateway.networking.k8s.io"], &gateway_statuses),
         rule(&["patch"], &[NETWORKING], &["ingresses/status"]),

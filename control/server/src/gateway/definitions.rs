@@ -9,6 +9,8 @@ use crate::definition::{list, list_by, number, object, one_of, port, selector, s
 pub(super) const GROUP: &str = "gateway.networking.k8s.io";
 /// Definitions in Kubernetes' own groups must say where their API was approved.
 const APPROVAL: &str = "https://github.com/kubernetes-sigs/gateway-api/pull/4530";
+/// The release whose fields these definitions have. Other controllers check it.
+const RELEASE: &str = "v1.6.1";
 const DOMAIN: &str = r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*";
 /// The value of a label, or its key without the prefix.
 const NAME: &str = "([A-Za-z0-9][-A-Za-z0-9_.]{0,61})?[A-Za-z0-9]";
@@ -40,25 +42,53 @@ fn any() -> Value {
 }
 
 fn reference(group: &str, kind: &str, more: &[(&str, Value)]) -> Value {
-    let fields = json!({"group": text_or(group), "kind": text_or(kind), "namespace": text(), "name": text()});
+    let namespace = json!({"type": "string", "maxLength": 63, "pattern": "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$"});
+    let fields = json!({"group": text_or(group), "kind": text_or(kind), "namespace": namespace, "name": text()});
     object(&["name"], more.iter().fold(fields, |fields, (name, schema)| with(fields, name, schema.clone())))
 }
 
-fn gateway() -> Value {
-    let namespaces = object(&[], json!({"from": mode(&["Same", "All", "Selector"]), "selector": selector()}));
+/// The first value of `from` is the default.
+fn allowed(from: &[&str], more: Value) -> Value {
+    let default = json!({"from": from[0]});
+    let namespaces = with(object(&[], json!({"from": mode(from), "selector": selector()})), "default", default.clone());
+    with(object(&[], with(more, "namespaces", namespaces)), "default", json!({"namespaces": default}))
+}
+
+fn listeners() -> Value {
     let kinds = list(8, object(&["kind"], json!({"group": text_or(GROUP), "kind": text()})));
-    let allowed =
-        object(&[], json!({"namespaces": with(namespaces, "default", json!({"from": "Same"})), "kinds": kinds}));
     let secrets = list(64, reference("", "Secret", &[]));
     let tls = json!({"mode": mode(&["Terminate", "Passthrough"]), "certificateRefs": secrets, "options": strings()});
     let listener = json!({"name": text(), "hostname": hostname(), "port": port(), "protocol": text(),
-        "tls": object(&[], tls), "allowedRoutes": with(allowed, "default", json!({"namespaces": {"from": "Same"}}))});
-    let listeners = list_by("name", 64, object(&["name", "port", "protocol"], listener));
+        "tls": object(&[], tls), "allowedRoutes": allowed(&["Same", "All", "Selector"], json!({"kinds": kinds}))});
+    with(list_by("name", 64, object(&["name", "port", "protocol"], listener)), "minItems", 1)
+}
+
+/// A reference without defaults.
+fn explicit_reference(more: Value) -> Value {
+    object(&["group", "kind", "name"], ["group", "kind", "name"].iter().fold(more, |all, name| with(all, name, text())))
+}
+
+fn gateway_tls() -> Value {
+    let bundles = with(list(16, explicit_reference(json!({"namespace": text()}))), "minItems", 1);
+    let validation = json!({"caCertificateRefs": bundles, "mode": mode(&["AllowValidOnly", "AllowInsecureFallback"])});
+    let tls = object(&[], json!({"validation": object(&["caCertificateRefs"], validation)}));
+    let per_port = list_by("port", 64, object(&["port", "tls"], json!({"port": port(), "tls": tls})));
+    let backend = object(&[], json!({"clientCertificateRef": reference("", "Secret", &[])}));
+    object(
+        &[],
+        json!({"frontend": object(&["default"], json!({"default": tls, "perPort": per_port})), "backend": backend}),
+    )
+}
+
+fn gateway() -> Value {
     let label = json!({"type": "string", "maxLength": 63, "pattern": format!("^({NAME})?$")});
     let infrastructure = json!({"labels": metadata(label), "annotations": metadata(text()), "parametersRef": any()});
     let addresses = list(16, object(&[], json!({"type": text_or("IPAddress"), "value": text()})));
-    let fields = json!({"gatewayClassName": text(), "listeners": with(listeners, "minItems", 1), "addresses": addresses,
-        "infrastructure": object(&[], infrastructure), "allowedListeners": any(), "tls": any()});
+    let fields = json!({"gatewayClassName": text(), "listeners": listeners(), "addresses": addresses,
+        "infrastructure": object(&[], infrastructure), "tls": gateway_tls()});
+    let mut sets = allowed(&["None", "Same", "All", "Selector"], json!({}));
+    sets.as_object_mut().map(|schema| schema.remove("default"));
+    let fields = with(fields, "allowedListeners", sets);
     object(&["gatewayClassName", "listeners"], fields)
 }
 
@@ -69,28 +99,74 @@ fn filters() -> Value {
     let path = object(&["type"], json!({"type": kinds, "replaceFullPath": text(), "replacePrefixMatch": text()}));
     let redirect = json!({"scheme": one_of(&["http", "https"]), "hostname": hostname(), "port": port(), "path": path,
         "statusCode": {"type": "integer", "enum": [301, 302, 303, 307, 308], "default": 302}});
+    let fraction = json!({"numerator": number(0, 1 << 30), "denominator": with(number(1, 1 << 30), "default", 100)});
+    let mirror = json!({"backendRef": reference("", "Service", &[("port", port())]), "percent": number(0, 100),
+        "fraction": object(&["numerator"], fraction)});
+    let names = list(64, text());
+    let cors = json!({"allowOrigins": names, "allowMethods": names, "allowHeaders": names, "exposeHeaders": names,
+        "allowCredentials": {"type": "boolean"}, "maxAge": with(number(1, 1 << 30), "default", 5)});
     let fields = json!({"type": text(), "requestHeaderModifier": modifier, "responseHeaderModifier": modifier,
         "requestRedirect": object(&[], redirect), "urlRewrite": object(&[], json!({"hostname": hostname(), "path": path})),
-        "requestMirror": any(), "cors": any(), "extensionRef": any()});
+        "requestMirror": object(&["backendRef"], mirror), "cors": object(&[], cors), "extensionRef": any()});
     list(16, object(&["type"], fields))
 }
 
-fn route() -> Value {
-    let root = json!({"type": "PathPrefix", "value": "/"});
-    let path = object(&[], json!({"type": mode(&["PathPrefix", "Exact", "RegularExpression"]), "value": text_or("/")}));
+fn value_matches() -> Value {
     let value = json!({"type": mode(&["Exact", "RegularExpression"]), "name": text(), "value": text()});
-    let values = list_by("name", 16, object(&["name", "value"], value));
+    list_by("name", 16, object(&["name", "value"], value))
+}
+
+fn backends(more: &[(&str, Value)]) -> Value {
+    let usual = [("port", port()), ("weight", with(number(0, 1_000_000), "default", 1))];
+    list(16, reference("", "Service", &[&usual, more].concat()))
+}
+
+fn route(required: &[&str], fields: Value) -> Value {
+    let parent = reference(GROUP, "Gateway", &[("sectionName", text()), ("port", port())]);
+    object(required, with(fields, "parentRefs", list(32, parent)))
+}
+
+fn http_route() -> Value {
+    let (root, values) = (json!({"type": "PathPrefix", "value": "/"}), value_matches());
+    let path = object(&[], json!({"type": mode(&["PathPrefix", "Exact", "RegularExpression"]), "value": text_or("/")}));
     let method = one_of(&["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH"]);
     let fields = json!({"path": with(path, "default", root.clone()), "headers": values, "queryParams": values, "method": method});
     let matches = with(list(64, object(&[], fields)), "default", json!([{"path": root}]));
-    let weight = with(number(0, 1_000_000), "default", 1);
-    let backend = reference("", "Service", &[("port", port()), ("weight", weight), ("filters", filters())]);
     let time = with(text(), "pattern", "^([0-9]{1,5}(ms|s|m|h)){1,4}$");
-    let rule = json!({"name": text(), "matches": matches, "filters": filters(), "backendRefs": list(16, backend),
-        "timeouts": object(&[], json!({"request": time, "backendRequest": time}))});
+    let rule = json!({"name": text(), "matches": matches, "filters": filters(),
+        "backendRefs": backends(&[("filters", filters())]), "timeouts": object(&[], json!({"request": time, "backendRequest": time}))});
     let rules = with(list(16, object(&[], rule)), "default", json!([{"matches": [{"path": root}]}]));
-    let parent = reference(GROUP, "Gateway", &[("sectionName", text()), ("port", port())]);
-    object(&[], json!({"parentRefs": list(32, parent), "hostnames": list(16, hostname()), "rules": rules}))
+    route(&[], json!({"hostnames": list(16, hostname()), "rules": rules}))
+}
+
+fn grpc_route() -> Value {
+    let mut filters = filters();
+    let fields = &mut filters["items"]["properties"];
+    fields["type"] = one_of(&["RequestHeaderModifier", "ResponseHeaderModifier", "RequestMirror", "ExtensionRef"]);
+    if let Some(fields) = fields.as_object_mut() {
+        fields.retain(|name, _| !["requestRedirect", "urlRewrite", "cors"].contains(&name.as_str()));
+    }
+    let method =
+        object(&[], json!({"type": mode(&["Exact", "RegularExpression"]), "service": text(), "method": text()}));
+    let matches = list(64, object(&[], json!({"method": method, "headers": value_matches()})));
+    let rule = json!({"name": text(), "matches": matches, "backendRefs": backends(&[("filters", filters.clone())]), "filters": filters});
+    route(&[], json!({"hostnames": list(16, hostname()), "rules": list(16, object(&[], rule))}))
+}
+
+/// The rules of a TLSRoute, a TCPRoute or a UDPRoute.
+fn one_rule() -> Value {
+    let rule = object(&["backendRefs"], json!({"name": text(), "backendRefs": with(backends(&[]), "minItems", 1)}));
+    with(list(1, rule), "minItems", 1)
+}
+
+fn backend_tls_policy() -> Value {
+    let name = object(&["type"], json!({"type": one_of(&["Hostname", "URI"]), "hostname": hostname(), "uri": text()}));
+    let precise = json!({"type": "string", "maxLength": 253, "pattern": format!("^{DOMAIN}$")});
+    let validation = json!({"hostname": precise, "caCertificateRefs": list(8, explicit_reference(json!({}))),
+        "wellKnownCACertificates": text(), "subjectAltNames": list(5, name)});
+    let targets = with(list(16, explicit_reference(json!({"sectionName": text()}))), "minItems", 1);
+    let fields = json!({"targetRefs": targets, "validation": object(&["hostname"], validation), "options": strings()});
+    object(&["targetRefs", "validation"], fields)
 }
 
 fn grant() -> Value {
@@ -111,13 +187,19 @@ fn definition([kind, plural]: [&str; 2], short: &[&str], spec: &Value, columns: 
     if kind != "ReferenceGrant" {
         let waiting = json!({"conditions": [{"type": "Accepted", "status": "Unknown", "reason": "Pending",
             "message": "Waiting for controller", "lastTransitionTime": "1970-01-01T00:00:00Z"}]});
-        let status = if kind == "HTTPRoute" { any() } else { with(any(), "default", waiting) };
+        let has_conditions = ["GatewayClass", "Gateway", "ListenerSet"].contains(&kind);
+        let status = if has_conditions { with(any(), "default", waiting) } else { any() };
         version["schema"]["openAPIV3Schema"]["properties"]["status"] = status;
         version["subresources"] = json!({"status": {}});
     }
-    let versions = ["v1", "v1beta1"].map(|name| with(with(version.clone(), "name", name), "storage", name == stored));
+    let has_beta = ["GatewayClass", "Gateway", "HTTPRoute", "ReferenceGrant"].contains(&kind);
+    let names = ["v1"].into_iter().chain(has_beta.then_some("v1beta1"));
+    let versions: Value =
+        names.map(|name| with(with(version.clone(), "name", name), "storage", name == stored)).collect();
+    let annotations = json!({"api-approved.kubernetes.io": APPROVAL, format!("{GROUP}/bundle-version"): RELEASE,
+        format!("{GROUP}/channel"): "standard"});
     json!({
-        "metadata": {"name": format!("{plural}.{GROUP}"), "annotations": {"api-approved.kubernetes.io": APPROVAL}},
+        "metadata": {"name": format!("{plural}.{GROUP}"), "annotations": annotations},
         "spec": {
             "group": GROUP,
             "scope": if kind == "GatewayClass" { "Cluster" } else { "Namespaced" },
@@ -139,10 +221,23 @@ pub(super) fn all() -> serde_json::Result<Vec<CustomResourceDefinition>> {
         ["Address", ".status.addresses[*].value"],
         ["Programmed", r#".status.conditions[?(@.type=="Programmed")].status"#],
     ];
+    let set = object(
+        &["parentRef", "listeners"],
+        json!({"parentRef": reference(GROUP, "Gateway", &[]), "listeners": listeners()}),
+    );
+    let (hostnames, ports) = ([["Hostnames", ".spec.hostnames"]], route(&["rules"], json!({"rules": one_rule()})));
+    let names = with(list(1_024, hostname()), "minItems", 1);
+    let tls_route = route(&["hostnames", "rules"], json!({"hostnames": names, "rules": one_rule()}));
     let all = [
         definition(["GatewayClass", "gatewayclasses"], &["gc"], &class, &class_columns),
         definition(["Gateway", "gateways"], &["gtw"], &gateway(), &gateway_columns),
-        definition(["HTTPRoute", "httproutes"], &[], &route(), &[["Hostnames", ".spec.hostnames"]]),
+        definition(["ListenerSet", "listenersets"], &["lset"], &set, &[class_columns[1], gateway_columns[2]]),
+        definition(["HTTPRoute", "httproutes"], &[], &http_route(), &hostnames),
+        definition(["GRPCRoute", "grpcroutes"], &[], &grpc_route(), &hostnames),
+        definition(["TLSRoute", "tlsroutes"], &[], &tls_route, &hostnames),
+        definition(["TCPRoute", "tcproutes"], &[], &ports, &[]),
+        definition(["UDPRoute", "udproutes"], &[], &ports, &[]),
+        definition(["BackendTLSPolicy", "backendtlspolicies"], &["btlspolicy"], &backend_tls_policy(), &[]),
         definition(["ReferenceGrant", "referencegrants"], &["refgrant"], &grant(), &[]),
     ];
     all.into_iter().map(serde_json::from_value).collect()

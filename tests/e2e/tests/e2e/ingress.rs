@@ -22,7 +22,7 @@ spec: {selector: {app: echo}, ports: [{name: web, port: 80, targetPort: 8080}]}
 ---
 apiVersion: networking.k8s.io/v1
 kind: Ingress
-metadata: {name: shop}
+metadata: {name: shop, annotations: {nginx.ingress.kubernetes.io/ssl-redirect: 'false'}}
 spec:
   tls: [{hosts: [shop.test], secretName: shop}]
   defaultBackend: {service: {name: mirror, port: {number: 80}}}
@@ -70,6 +70,39 @@ spec:
   - {matches: [{path: {value: /grpc}}], backendRefs: [{name: mirror, port: 81}]}
   - {matches: [{path: {value: /never}}], backendRefs: [{name: mirror, port: 80}], timeouts: {request: 50ms}}
   - {matches: [{path: {value: /name}}], backendRefs: [{name: echo, port: 80}]}
+";
+
+/// The password of `a` is `b`.
+const PROTECTED: &str = "
+apiVersion: v1
+kind: Secret
+metadata: {name: users}
+stringData: {auth: 'a:{SHA}6dcfXufJLW3J6S/9rRe4vUlBj5g='}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata:
+  name: admin
+  annotations:
+    nginx.ingress.kubernetes.io/auth-type: basic
+    nginx.ingress.kubernetes.io/auth-secret: users
+    nginx.ingress.kubernetes.io/rewrite-target: /$1
+spec:
+  rules:
+  - host: shop.test
+    http: {paths: [{path: '/admin/(.*)', pathType: ImplementationSpecific, backend: {service: {name: mirror, port: {number: 80}}}}]}
+";
+
+const FORWARDED: &str = "
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: plain}
+spec: {gatewayClassName: skep, addresses: [{value: 203.0.113.8}], listeners: [{name: tcp, port: 9000, protocol: TCP}]}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: TCPRoute
+metadata: {name: echo}
+spec: {parentRefs: [{name: plain}], rules: [{backendRefs: [{name: echo, port: 80}]}]}
 ";
 
 const GRANT: &str = "
@@ -125,17 +158,40 @@ fn ingresses_and_gateways_lead_clients_outside_to_pods() -> Result<()> {
     answers(&["200 OK", "echo-two"], || client.get_h2(&first, &certificate, "/name"))?;
     assert!(may_read(&test, "skep-ingress") && !may_read(&test, "default"));
 
-    test.apply(GATEWAY)?;
+    // Annotations of ingress-nginx. Without its users, an Ingress stays closed.
+    test.apply(PROTECTED)?;
+    let admin = |credentials: &str| {
+        client.connect(&first, 80)?.get(&format!("shop.test\r\nAuthorization: Basic {credentials}"), "/admin/x")
+    };
+    answers(&["308", "location: https://shop.test/admin/x"], || admin("YTpi"))?;
+    test.fleet.kubectl(&["annotate", "ingress", "admin", "nginx.ingress.kubernetes.io/ssl-redirect=false"])?;
+    answers(&["401"], || admin("YTpj"))?;
+    answers(&["200 OK", "GET /x "], || admin("YTpi"))?;
+    test.fleet.kubectl(&["delete", "secret", "users"])?;
+    answers(&["500"], || admin("YTpi"))?;
+    test.wait_for(&["events", "--field-selector", "reason=IngressRefused"], |text| {
+        text.contains("Secret default/users")
+    })?;
+    let metrics = format!("/api/v1/nodes/{one}/proxy/metrics");
+    let counted = r#"skep_ingress_requests_total{kind="Ingress",namespace="default",name="admin",code="4xx"}"#;
+    test.wait_for(&["--raw", &metrics], |text| text.contains(counted))?;
+
+    test.apply(&[GATEWAY, "---", FORWARDED].concat())?;
     router.ip(&["route", "add", "203.0.113.0/24", "via", &first])?;
     let status =
         "jsonpath={.status.addresses[*].value} {.status.conditions[*].reason} {.status.listeners[*].attachedRoutes}";
-    test.wait_for(&["gateway", "front", "-o", status], |text| text == "203.0.113.7 Accepted Programmed 2 1")?;
+    test.wait_for(&["gateway", "front", "-o", status], |text| {
+        text == "203.0.113.7 Accepted Programmed ResolvedRefs 2 1"
+    })?;
     test.wait_for(&shown, |text| text.starts_with("skep 203.0.113."))?;
     let get = |host: &str, path: &str| client.connect(GATEWAY_IP, 8080)?.get(host, path);
     answers(&["served-by: front", "GET /v2/b?c ", "host: inside", "x-forwarded-port: 8080"], || get("h", "/a/../b?c"))?;
     answers(&["301", "location: https://h/old/x"], || get("h:8080", "/old/x"))?;
     answers(&["504"], || get("h", "/never"))?;
     answers(&["HTTP/2.0 http://shop.test/grpc"], || client.get_h2(GATEWAY_IP, &certificate, "/grpc"))?;
+
+    // The pod is on another node than the one that the router uses.
+    answers(&["echo-two"], || client.connect("203.0.113.8", 9000)?.get("h", "/name"))?;
 
     // A Service of another namespace needs a grant.
     let guest = ["httproute", "guest", "-n", "kube-public", "-o", "jsonpath={.status.parents[0].conditions[*].reason}"];
@@ -158,6 +214,7 @@ fn ingresses_and_gateways_lead_clients_outside_to_pods() -> Result<()> {
         Ok(test.fleet.kubectl(&["get", "pod", "echo-two"]).is_err())
     })?;
     assert_eq!(socket.echo("still here\n")?, "still here\n");
+    answers(&["echo-one"], || client.connect("203.0.113.8", 9000)?.get("h", "/name"))?;
 
     // Another definition, such as upstream's, can be applied over Skep's.
     let definition = "apiVersion: apiextensions.k8s.io/v1\nkind: CustomResourceDefinition\nmetadata:\n  \
@@ -171,9 +228,13 @@ fn ingresses_and_gateways_lead_clients_outside_to_pods() -> Result<()> {
     test.fleet.kubectl(&["delete", "referencegrants.v1beta1.gateway.networking.k8s.io", "guests"])?;
     answers(&["500"], || kept.get("guest.test", "/name"))?;
 
+    // The proxy outlives the daemon, and its connections outlive the next proxy's start.
     test.fleet.kill_node(&one)?;
+    assert!(get("h", "/name")?.contains("echo-one"));
     test.fleet.start_node(&one, &[])?;
-    answers(&["echo-one"], || get("h", "/name"))?;
+    test.fleet.kubectl(&["delete", "httproute", "guest", "-n", "kube-public"])?;
+    answers(&["echo-one"], || get("guest.test", "/name"))?;
+    assert_eq!(socket.echo("still here\n")?, "still here\n");
 
     // A node that is no longer a proxy loses its permission. In the end, nothing is left.
     test.fleet.kubectl(&["label", "node", &two, "node-role.kubernetes.io/ingress="])?;

@@ -1,0 +1,127 @@
+//! `skep ingress check`: says which parts of an Ingress Skep would serve.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, ensure};
+use k8s_openapi::api::networking::v1::Ingress;
+use kube::ResourceExt as _;
+use serde::Serialize;
+use skep_httproute::Match;
+use skep_ingress_annotations::{Annotations, Finding, Verdict};
+
+use crate::net::{Format, Printer, Text, read_objects, table};
+
+const EXAMPLES: &str = "\
+Examples:
+  skep ingress check -f ingress.yaml
+  kubectl get ingresses -A -o yaml | skep ingress check -f -
+
+Needs no cluster, so it does not check Secrets and Services. An annotation is served, ignored, or refused:
+it may restrict access, so the Ingress is not served at all. The exit code is 1 if anything is refused.";
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(clap::Subcommand)]
+enum Verb {
+    /// Show which annotations and paths of Ingresses for ingress-nginx or another controller work
+    /// here.
+    #[command(after_help = EXAMPLES)]
+    Check(Check),
+}
+
+#[derive(clap::Args)]
+struct Check {
+    /// A YAML or JSON file with Ingresses, or - for standard input. Other objects are skipped.
+    #[arg(long = "filename", short, value_name = "FILE", required = true)]
+    files: Vec<PathBuf>,
+    /// The format: table, json, yaml or jsonpath=TEMPLATE.
+    #[arg(long, short, default_value = "table")]
+    output: Format,
+}
+
+#[derive(Clone, Debug, Serialize)]
+struct Row {
+    /// `name` or `namespace/name`.
+    ingress: String,
+    /// An annotation's key, or a field. Empty for an Ingress without findings.
+    field: String,
+    verdict: Verdict,
+    detail: String,
+}
+
+pub(crate) fn run(Args { verb: Verb::Check(args) }: &Args) -> Result<ExitCode> {
+    let mut rows = Vec::new();
+    for file in &args.files {
+        let objects = read_objects(file).with_context(|| format!("read {}", file.display()))?;
+        for object in objects.into_iter().filter(|object| object["kind"] == "Ingress") {
+            let what = format!("read Ingress {} in {}", object["metadata"]["name"], file.display());
+            rows.extend(check(&serde_json::from_value(object).context(what)?));
+        }
+    }
+    ensure!(!rows.is_empty(), "no object has the kind Ingress");
+    Printer::new_plain(args.output.clone()).rows(&rows, describe)?;
+    Ok(if rows.iter().any(|row| row.verdict == Verdict::Refused) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+fn check(ingress: &Ingress) -> Vec<Row> {
+    let name = ingress.namespace().map(|namespace| namespace + "/").unwrap_or_default() + &ingress.name_any();
+    let row = |field, verdict, detail| Row { ingress: name.clone(), field, verdict, detail };
+    let annotations = Annotations::parse(ingress.annotations());
+    let Annotations { findings, policy, .. } = annotations.clone();
+    let mut rows: Vec<Row> =
+        findings.into_iter().map(|Finding { annotation, verdict, detail }| row(annotation, verdict, detail)).collect();
+    let spec = ingress.spec.clone().unwrap_or_default();
+    let rules = spec.rules.unwrap_or_default();
+    let hosts = Vec::from_iter(rules.iter().map(|rule| rule.host.clone().unwrap_or_default()));
+    if let Some(Err(why)) = policy.external_auth.map(|auth| auth.check_hosts(&hosts)) {
+        rows.push(row("spec.rules".to_owned(), Verdict::Refused, why));
+    }
+    for (number, rule) in rules.iter().enumerate() {
+        for (index, path) in rule.http.iter().flat_map(|http| &http.paths).enumerate() {
+            let invalid =
+                Match::of_ingress(path.path.as_deref().unwrap_or_default(), &path.path_type, &annotations).err();
+            let resource = path.backend.service.is_none().then(|| "the backend must be a Service".to_owned());
+            let field = || format!("spec.rules[{number}].http.paths[{index}]");
+            rows.extend(invalid.or(resource).map(|why| row(field(), Verdict::Refused, why)));
+        }
+    }
+    for (index, _) in spec.tls.iter().flatten().enumerate().filter(|(_, tls)| tls.secret_name.is_none()) {
+        let why = "needs secretName, as there is no default certificate".to_owned();
+        rows.push(row(format!("spec.tls[{index}]"), Verdict::Refused, why));
+    }
+    rows.extend(rows.is_empty().then(|| row(String::new(), Verdict::Served, String::new())));
+    rows
+}
+
+fn describe(rows: &[Row]) -> Text {
+    let row = |row: &Row| {
+        let field = if row.field.is_empty() { "-" } else { &row.field };
+        vec![row.ingress.clone(), field.to_owned(), format!("{:?}", row.verdict).to_lowercase(), row.detail.clone()]
+    };
+    table(&["INGRESS", "FIELD", "VERDICT", "DETAIL"], rows.iter().map(row))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn annotations_and_paths_get_verdicts() {
+        let annotations = json!({"nginx.ingress.kubernetes.io/auth-url": "https://$host/auth",
+            "nginx.ingress.kubernetes.io/server-snippet": "deny all;", "nginx.ingress.kubernetes.io/use-regex": "true"});
+        let path = json!({"path": "/(?!api)", "pathType": "Prefix", "backend": {"service": {"name": "web"}}});
+        let ingress =
+            json!({"metadata": {"annotations": annotations}, "spec": {"rules": [{"http": {"paths": [path]}}]}});
+        let rows = check(&from_value(ingress).unwrap());
+        let refused = rows.iter().filter(|row| row.verdict == Verdict::Refused).map(|row| row.field.as_str());
+        let expected = ["nginx.ingress.kubernetes.io/server-snippet", "spec.rules", "spec.rules[0].http.paths[0]"];
+        assert_eq!((refused.collect::<Vec<_>>(), rows.len()), (expected.to_vec(), 5));
+    }
+}

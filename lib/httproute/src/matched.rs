@@ -1,0 +1,161 @@
+//! The rule that a request has matched.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use http::header::COOKIE;
+use http::request::Parts;
+use http::uri::PathAndQuery;
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use skep_ingress_annotations::Policy;
+
+use crate::compiled::{Compiled, Entry};
+use crate::filter::{Filter, Origin};
+use crate::part::{Backend, Rule, Target};
+use crate::path::{canonical, normalize, prefix_len_in};
+
+// Fractions of 2^64 for the golden ratio and the roots of 2 and 3. The multiples of each are spread
+// evenly, also over a few requests, and independently of the others.
+const BACKEND_STEP: u64 = 0x9E37_79B9_7F4A_7C15;
+const MIRROR_STEP: u64 = 0x6A09_E667_F3BC_C909;
+const CANARY_STEP: u64 = 0xBB67_AE85_84CA_A73B;
+
+/// The matched rule and the selected backend of a request. It outlives changes of the table.
+pub struct Matched<T> {
+    entry: Entry<T>,
+    canary: Option<Entry<T>>,
+    /// The number of earlier requests of the rule.
+    turn: u64,
+    backend: Option<usize>,
+}
+
+/// Whether a request goes to a rule's canary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CanaryChoice {
+    /// A header or a cookie says so.
+    Forced(bool),
+    /// The weight says so. Session affinity may overrule it.
+    Weighted(bool),
+}
+
+/// The value of a request's cookie.
+#[must_use]
+pub fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
+    let mut pairs = headers.get_all(COOKIE).iter().flat_map(|list| list.as_bytes().split(|byte| *byte == b';'));
+    pairs.find_map(|pair| pair.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="))
+}
+
+/// A number below `total`.
+fn point(turn: u64, step: u64, total: u64) -> u64 {
+    u64::try_from((u128::from(turn.wrapping_mul(step)) * u128::from(total)) >> 64).unwrap_or_default()
+}
+
+impl<T> Matched<T> {
+    pub(crate) fn new(entry: Entry<T>, canary: Option<Entry<T>>) -> Self {
+        let turn = entry.compiled_rule().requests.fetch_add(1, Ordering::Relaxed);
+        let weights = || entry.rule().backends.iter().map(|backend| u64::from(backend.weight));
+        let (point, mut passed) = (point(turn, BACKEND_STEP, weights().sum()), 0);
+        let backend = weights().position(|weight| {
+            passed += weight;
+            point < passed
+        });
+        Self { entry, canary, turn, backend }
+    }
+
+    /// The part that has the rule.
+    pub fn compiled(&self) -> &Arc<Compiled<T>> {
+        &self.entry.compiled
+    }
+
+    /// The rule.
+    pub fn rule(&self) -> &Rule {
+        self.entry.rule()
+    }
+
+    /// The part's policy, unless the rule is exempt.
+    pub fn policy(&self) -> Option<&Policy> {
+        (!self.rule().is_exempt).then_some(&self.entry.compiled.part.policy)
+    }
+
+    /// The path that all requests of the match have, or begin with.
+    pub fn common_path(&self) -> &str {
+        self.entry.matcher().key().filter(|path| !path.is_empty() && !path.contains(';')).unwrap_or("/")
+    }
+
+    /// The request's destination. `None` if its backend is invalid, or if the rule has none.
+    pub fn target(&self) -> Option<&Target> {
+        self.backend()?.target.as_ref()
+    }
+
+    /// The destinations for copies of this request.
+    pub fn mirrors(&self) -> impl Iterator<Item = &Target> {
+        let all = self.rule().mirrors.iter().chain(self.backend().into_iter().flat_map(|backend| &backend.mirrors));
+        let chosen = all.filter(|it| point(self.turn, MIRROR_STEP, it.fraction.1.into()) < it.fraction.0.into());
+        chosen.map(|mirror| &mirror.target)
+    }
+
+    /// The target and the part of the rule's canary, and whether the request is for it.
+    pub fn canary(&self, headers: &HeaderMap) -> Option<(&Target, &Compiled<T>, CanaryChoice)> {
+        let entry = self.canary.as_ref()?;
+        let (canary, target) = (entry.compiled.part.policy.canary.as_ref()?, entry.rule().backends.first()?);
+        let word = |value: &[u8]| [(&b"always"[..], true), (b"never", false)].into_iter().find(|it| it.0 == value);
+        let by_header = canary.header.as_ref().and_then(|name| headers.get(name)).and_then(|value| {
+            match (&canary.header_value, &entry.compiled.canary_pattern) {
+                (Some(wanted), _) => (value == wanted).then_some(true),
+                (None, Some(pattern)) => pattern.is_match(value.to_str().ok()?).then_some(true),
+                (None, None) => Some(word(value.as_bytes())?.1),
+            }
+        });
+        let by_cookie = || Some(word(cookie(headers, canary.cookie.as_ref()?)?)?.1);
+        let by_weight = point(self.turn, CANARY_STEP, canary.weight_total.into()) < canary.weight.into();
+        let choice = by_header.or_else(by_cookie).map_or(CanaryChoice::Weighted(by_weight), CanaryChoice::Forced);
+        Some((target.target.as_ref()?, &entry.compiled, choice))
+    }
+
+    /// Applies the filters to a request. Returns a response if the request is not forwarded.
+    pub fn filter_request(&self, request: &mut Parts, origin: Origin<'_>) -> Option<Response<()>> {
+        if let Some(template) = self.policy().and_then(|policy| policy.rewrite_target.as_ref())
+            && self.rewrite(request, template).is_none()
+        {
+            return Response::builder().status(StatusCode::BAD_REQUEST).body(()).ok();
+        }
+        self.filters().next()?;
+        let prefix_len = prefix_len_in(request.uri.path(), self.entry.matcher().prefix_len());
+        self.filters().find_map(|filter| filter.on_request(request, origin, prefix_len))
+    }
+
+    /// Applies the filters to the response headers. `origin` is the request's `Origin` header.
+    pub fn filter_response(&self, headers: &mut HeaderMap, origin: Option<&HeaderValue>) {
+        self.filters().for_each(|filter| filter.on_response(headers, origin));
+    }
+
+    /// `None` if the result is not a path, or would leave the template's directory.
+    fn rewrite(&self, request: &mut Parts, template: &str) -> Option<()> {
+        // A default backend has no path to rewrite.
+        if self.rule().matches.is_empty() {
+            return Some(());
+        }
+        let mut target = self.entry.matcher().expand(&canonical(request.uri.path()), template);
+        if !target.starts_with('/') {
+            target.insert(0, '/');
+        }
+        let path = target.split('?').next()?;
+        normalize(path).filter(|normal| normal == path)?;
+        // As in nginx, a final `?` drops the query.
+        if target.ends_with('?') {
+            target.pop();
+        } else if let Some(query) = request.uri.query() {
+            target.extend([if target.contains('?') { "&" } else { "?" }, query]);
+        }
+        request.uri = target.parse::<PathAndQuery>().ok()?.into();
+        Some(())
+    }
+
+    fn backend(&self) -> Option<&Backend> {
+        self.rule().backends.get(self.backend?)
+    }
+
+    fn filters(&self) -> impl Iterator<Item = &Filter> {
+        self.rule().filters.iter().chain(self.backend().into_iter().flat_map(|backend| &backend.filters))
+    }
+}

@@ -1,0 +1,24 @@
+//! The annotations of Ingresses, routes and Gateways (ADR 325).
+//!
+//! [`Annotations::parse`] reads those of an Ingress, with the meanings that ingress-nginx gives
+//! them. The API server's warnings, `skep ingress check` and the controller all use it, so they
+//! agree. [`Edge::parse`] and [`Limits::parse`] read Skep's own.
+//!
+//! Invariant: an annotation that may restrict access is either enforced or [`Verdict::Refused`].
+
+#![forbid(unsafe_code)]
+
+mod auth;
+mod nginx;
+mod own;
+mod policy;
+#[cfg(test)]
+mod tests;
+mod unserved;
+mod value;
+
+pub use auth::{BasicAuth, ExternalAuth, Hash, Variables};
+pub use nginx::{Annotations, AuthSecret, BackendProtocol, Cors, Finding, Verdict};
+pub use own::Edge;
+pub use policy::{Affinity, Canary, HttpsRedirect, Limits, Policy};
+pub use value::regex;

@@ -1,0 +1,93 @@
+//! Applies the policy of an Ingress or a route: redirects, source ranges, limits and
+//! authentication.
+
+use std::time::Instant;
+
+use http::StatusCode;
+use http::header::{self, HeaderValue};
+use http::request::Parts;
+use skep_httproute::Socket;
+use skep_ingress_annotations::{HttpsRedirect, Policy, Variables};
+
+use crate::exchange::Exchange;
+use crate::forward::{Local, Routed};
+use crate::state::Crowded;
+use crate::{basic_auth, external_auth};
+
+/// The checks that need no I/O. Returns whether the client's address is allowed, which with
+/// `satisfy_any` is enough, but not required.
+pub(crate) fn admit(routed: &Routed<'_>, exchange: &mut Exchange) -> Result<bool, Local> {
+    let (route, client) = (&routed.matched.compiled().state.route, exchange.client);
+    let mut is_allowed = false;
+    if let Some(policy) = routed.matched.policy() {
+        if needs_https(routed, policy, &exchange.connection.port.socket) {
+            let Variables { host, target, .. } = routed.original;
+            return Err(Local::redirect(308, Some(format!("https://{host}{target}"))));
+        }
+        let is_in = |ranges: &[ipnet::IpNet]| ranges.iter().any(|range| range.contains(&client));
+        is_allowed = is_in(&policy.allowed);
+        let has_other_way = policy.satisfy_any && (policy.basic_auth.is_some() || policy.external_auth.is_some());
+        if is_in(&policy.denied) || !(is_allowed || policy.allowed.is_empty() || has_other_way) {
+            return Err(StatusCode::FORBIDDEN.into());
+        }
+        exchange.limited = route.limiter.take(&policy.limits, client, Instant::now).map_err(|_| {
+            skep_https::count_refusal("ingress requests", "client");
+            retry_later(StatusCode::from_u16(policy.limits.status).unwrap_or(StatusCode::TOO_MANY_REQUESTS), None)
+        })?;
+        if let Some((status, location)) = &policy.redirect {
+            return Err(Local::redirect(*status, routed.original.expand(location)));
+        }
+        if let Some(root) = policy.app_root.as_ref().filter(|_| routed.original.target.split('?').next() == Some("/")) {
+            let Variables { scheme, authority, .. } = routed.original;
+            return Err(Local::redirect(302, Some(format!("{scheme}://{authority}{root}"))));
+        }
+    }
+    exchange.admission = Some(routed.proxy.admit(client, route).map_err(|crowded| match crowded {
+        Crowded::Source(refusal) => retry_later(StatusCode::TOO_MANY_REQUESTS, Some(format!("{refusal}\n"))),
+        Crowded::Route => retry_later(StatusCode::SERVICE_UNAVAILABLE, None),
+    })?);
+    Ok(is_allowed)
+}
+
+/// Returns the cookies that the authentication server has set.
+pub(crate) async fn authenticate(
+    routed: &Routed<'_>,
+    head: &mut Parts,
+    is_allowed: bool,
+) -> Result<Vec<HeaderValue>, Local> {
+    let Some(policy) = routed.matched.policy() else { return Ok(Vec::new()) };
+    if let Some(auth) = &policy.external_auth {
+        external_auth::remove_claims(auth, &mut head.headers);
+    }
+    if policy.satisfy_any && is_allowed {
+        return Ok(Vec::new());
+    }
+    if let Some(auth) = &policy.basic_auth {
+        match Box::pin(basic_auth::check(auth, &routed.matched.compiled().state.passwords, &head.headers)).await {
+            Ok(()) if policy.satisfy_any => return Ok(Vec::new()),
+            Err(refusal) if !policy.satisfy_any || policy.external_auth.is_none() => return Err(refusal),
+            _ => {}
+        }
+    }
+    match &policy.external_auth {
+        Some(auth) => Box::pin(external_auth::check(auth, routed, head)).await,
+        None => Ok(Vec::new()),
+    }
+}
+
+fn needs_https(routed: &Routed<'_>, policy: &Policy, socket: &Socket) -> bool {
+    match policy.https_redirect {
+        HttpsRedirect::Never => false,
+        _ if routed.original.scheme == "https" => false,
+        HttpsRedirect::Always => true,
+        HttpsRedirect::WithCertificate => {
+            let (https, part) =
+                (Socket { gateway: socket.gateway.clone(), port: 443 }, &routed.matched.compiled().part);
+            routed.proxy.table().has_certificate(&https, routed.original.host, part.namespace())
+        }
+    }
+}
+
+pub(crate) fn retry_later(status: StatusCode, text: Option<String>) -> Local {
+    Local { status, headers: vec![(header::RETRY_AFTER, HeaderValue::from_static("1"))], text }
+}

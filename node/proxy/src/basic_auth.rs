@@ -1,0 +1,116 @@
+//! HTTP basic authentication (RFC 7617).
+
+use std::collections::HashSet;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
+use http::{HeaderMap, StatusCode};
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
+use skep_ingress_annotations::{BasicAuth, Hash};
+use tokio::sync::Semaphore;
+
+use crate::access::retry_later;
+use crate::forward::Local;
+use crate::state::lock;
+
+/// How long a request waits for an ingress proxy to hash its password. It hashes one at a time,
+/// with Ingresses taking turns. Then the response is 503.
+#[doc(alias = "limit")]
+const HASH_TIMEOUT: Duration = Duration::from_secs(10);
+/// The cost of SHA-crypt grows with the password's length.
+const CREDENTIALS_BYTES_MAX: usize = 384;
+const VERIFIED_MAX: usize = 4_096;
+
+/// So that wrong passwords take at most one CPU.
+static HASHING: Semaphore = Semaphore::const_new(1);
+
+/// The state of an Ingress with basic authentication.
+#[derive(Default)]
+pub(crate) struct Passwords {
+    /// The digests of credentials that were right.
+    verified: Mutex<HashSet<Vec<u8>>>,
+    /// Held while a request waits for [`HASHING`].
+    turn: tokio::sync::Mutex<()>,
+}
+
+pub(crate) async fn check(auth: &BasicAuth, passwords: &Passwords, headers: &HeaderMap) -> Result<(), Local> {
+    let refusal = || {
+        let challenge = format!("Basic realm=\"{}\"", auth.realm).try_into().ok();
+        let headers = Vec::from_iter(challenge.map(|value| (WWW_AUTHENTICATE, value)));
+        Local { status: StatusCode::UNAUTHORIZED, headers, text: None }
+    };
+    let credentials = credentials(headers).ok_or_else(refusal)?;
+    let (user, password) = credentials.split_once(':').ok_or_else(refusal)?;
+    let (hash, key) = (auth.users.get(user).ok_or_else(refusal)?, digest(&SHA256, credentials.as_bytes()));
+    let is_known = || lock(&passwords.verified).contains(key.as_ref());
+    if is_known() {
+        return Ok(());
+    }
+    let hashing = async {
+        let _turn = passwords.turn.lock().await;
+        if is_known() {
+            return true;
+        }
+        let (permit, hash, password) = (HASHING.acquire().await, hash.clone(), password.to_owned());
+        let verify = move || {
+            let _permit = permit;
+            verify(&hash, &password)
+        };
+        let is_right = tokio::task::spawn_blocking(verify).await.unwrap_or(false);
+        let mut verified = lock(&passwords.verified);
+        if is_right && verified.len() < VERIFIED_MAX {
+            verified.insert(key.as_ref().to_vec());
+        }
+        is_right
+    };
+    let is_right = tokio::time::timeout(HASH_TIMEOUT, hashing).await.map_err(|_| {
+        skep_https::count_refusal("ingress passwords", "full");
+        retry_later(StatusCode::SERVICE_UNAVAILABLE, None)
+    })?;
+    if is_right { Ok(()) } else { Err(refusal()) }
+}
+
+/// `USER:PASSWORD`
+fn credentials(headers: &HeaderMap) -> Option<String> {
+    let (scheme, encoded) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    let is_basic = scheme.eq_ignore_ascii_case("basic") && encoded.len() <= CREDENTIALS_BYTES_MAX;
+    String::from_utf8(BASE64_STANDARD.decode(is_basic.then_some(encoded.trim())?).ok()?).ok()
+}
+
+fn verify(hash: &Hash, password: &str) -> bool {
+    match hash {
+        Hash::Crypt(hash) => htauth::verify_password(password, hash).unwrap_or(false),
+        Hash::Sha1(hash) => {
+            // Comparing digests takes a time that tells nothing about the hash.
+            let own = BASE64_STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, password.as_bytes()));
+            digest(&SHA256, own.as_bytes()).as_ref() == digest(&SHA256, hash.as_bytes()).as_ref()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The output of Apache's htpasswd 2.4 with -m, -B, -2, -5, -5 -r 6000 and -s.
+    const USERS: &str = "\
+userm:$apr1$n69NM79/$EhRgvVAH.0ocRjirGUj8//
+userB:$2y$05$Ukdap/ZcN2SnEzU88fVP8.3xWgBMYtDpJKEMxyh0Imv3hu1V0.UTW
+user2:$5$9oMwmVKsnf9uYO8l$fOwIup9CgDp/3.cJ8EXcttoRnB78Zn5.2XmIZEJub3/
+user5:$6$8h.X4lTZtgPbIBnx$RosEfOyjdJJwFvr7gcgn5tlfBcOxPaW41aCRrG5bKPXN7GhxNMX4NaaTSfdaAoh9Xdw3uOsZslA.lnRJR6BKH1
+user5r6000:$6$rounds=6000$I.JcWIFEzEsIACNb$8OOn4h16IU320OqcluU0g0Uq2ayGDJzh23lLfS62f.OSKsHDC9CZ946Pt7ArsTu64lEvdU9n/ljf9kB0trSwa/
+users:{SHA}W8r/fyL/UzygmbNAjq2HbA67qac=";
+
+    #[test]
+    fn the_hashes_of_htpasswd_are_verified() {
+        let mut auth = BasicAuth::default();
+        auth.add_users(USERS).unwrap();
+        assert_eq!(auth.users.len(), 6);
+        for (user, hash) in &auth.users {
+            assert_eq!([verify(hash, "open sesame"), verify(hash, "open sesam")], [true, false], "{user}");
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Client connections with HTTP/1.1 or HTTP/2, and their timeouts.
+
+use std::io;
+use std::net::IpAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use http::HeaderValue;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use skep_ingress_annotations::Edge;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+use crate::sockets::{Port, SEND_TIMEOUT};
+use crate::state::Counted;
+use crate::tls::ClientCertificate;
+use crate::watched::Watched;
+use crate::{forward, headers};
+
+/// A connection to an ingress proxy is closed after this time without a request in progress.
+#[doc(alias = "limit")]
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// The idle timeout after the port was closed or handed over. Closing an HTTP/1.1 connection at
+/// once would lose the request that is on its way, so the next response asks the client to close
+/// it.
+const DRAINING_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for flushing a connection that is being closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The resolution of these timeouts. Requests only count, and touch no timer.
+const TICK: Duration = Duration::from_secs(2);
+/// Concurrent streams in an HTTP/2 connection to an ingress proxy. Further ones are refused.
+#[doc(alias = "limit")]
+const STREAMS_MAX: u32 = 128;
+/// The headers of a request to an ingress proxy. Longer ones get 431.
+#[doc(alias = "limit")]
+const HEAD_BYTES_MAX: u32 = 64 << 10;
+/// The number of headers in an HTTP/1.1 message through an ingress proxy. A request with more gets
+/// 431, and a response becomes 502.
+#[doc(alias = "limit")]
+pub(crate) const HEADERS_MAX: usize = 500;
+/// The flow control window of each HTTP/2 stream, in both directions.
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+
+/// A connection of a client.
+pub(crate) struct Connection {
+    pub(crate) port: Arc<Port>,
+    pub(crate) handle: skep_https::Connection,
+    /// The settings when the connection was accepted.
+    pub(crate) edge: Arc<Edge>,
+    /// The peer, or the client that the PROXY protocol names.
+    pub(crate) peer: IpAddr,
+    pub(crate) peer_text: HeaderValue,
+    /// The TLS server name (SNI), or empty. `None` without TLS.
+    pub(crate) server_name: Option<String>,
+    /// `None` if the listener asked for none.
+    pub(crate) client_certificate: Option<ClientCertificate>,
+    pub(crate) is_http2: AtomicBool,
+    /// Whether the last HTTP/1.1 request has a body, which may be unread.
+    pub(crate) has_body: AtomicBool,
+    /// Set at each tick while an HTTP/1.1 request is in progress.
+    pub(crate) is_overdue: AtomicBool,
+    /// The numbers of requests.
+    pub(crate) started: AtomicU64,
+    pub(crate) finished: AtomicU64,
+    pub(crate) unread: Unread,
+    _open: (TaskTrackerToken, Option<Counted>),
+}
+
+/// The responses that wait for the client, by the period in which they began to. With HTTP/2, a
+/// client can withhold flow control credit without the kernel noticing.
+#[derive(Default)]
+pub(crate) struct Unread {
+    period: AtomicUsize,
+    counts: [AtomicU32; 3],
+}
+
+impl Unread {
+    /// Returns the argument for [`Unread::remove`].
+    pub(crate) fn add(&self) -> usize {
+        let period = self.period.load(Ordering::Relaxed) % self.counts.len();
+        self.counts[period].fetch_add(1, Ordering::Relaxed);
+        period
+    }
+
+    pub(crate) fn remove(&self, period: usize) {
+        self.counts[period].fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Begins a period. Returns whether a response has waited for two whole ones.
+    fn advance(&self) -> bool {
+        let next = self.period.load(Ordering::Relaxed).wrapping_add(1);
+        let is_stalled = self.counts[next % self.counts.len()].load(Ordering::Relaxed) > 0;
+        self.period.store(next, Ordering::Relaxed);
+        is_stalled
+    }
+}
+
+impl Connection {
+    pub(crate) fn new(port: Arc<Port>, handle: skep_https::Connection, edge: Arc<Edge>) -> Self {
+        let (peer, open) =
+            (handle.peer().ip().to_canonical(), (port.proxy.open.token(), port.worker.connections.take(usize::MAX)));
+        let (server_name, client_certificate, is_http2, started, finished) = Default::default();
+        let peer_text = headers::address(peer);
+        Self {
+            port,
+            handle,
+            edge,
+            peer,
+            peer_text,
+            server_name,
+            client_certificate,
+            is_http2,
+            started,
+            finished,
+            has_body: AtomicBool::new(false),
+            is_overdue: AtomicBool::new(false),
+            unread: Unread::default(),
+            _open: open,
+        }
+    }
+
+    pub(crate) fn set_peer(&mut self, peer: IpAddr) {
+        self.peer = peer.to_canonical();
+        self.peer_text = headers::address(self.peer);
+    }
+
+    pub(crate) fn is_trusted(&self, address: IpAddr) -> bool {
+        self.edge.trusted_proxies.iter().any(|range| range.contains(&address))
+    }
+
+    /// Whether the peer is a proxy whose headers are believed.
+    pub(crate) fn has_trusted_headers(&self) -> bool {
+        !self.edge.proxy_protocol && self.is_trusted(self.peer)
+    }
+}
+
+/// Serves requests until the connection ends, or is upgraded.
+pub(crate) async fn serve<S>(stream: S, connection: Arc<Connection>) -> io::Result<()>
+where
+    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+{
+    let service = service_fn(|request| forward::answer(request, Arc::clone(&connection)));
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder.http1().header_read_timeout(None).max_headers(HEADERS_MAX).max_buf_size(HEAD_BYTES_MAX as usize);
+    builder.http2().timer(TokioTimer::new()).max_concurrent_streams(STREAMS_MAX).max_header_list_size(HEAD_BYTES_MAX);
+    // So that streams whose backends do not read cannot use up the window of the others.
+    let whole = STREAM_WINDOW_BYTES * STREAMS_MAX;
+    builder.http2().initial_stream_window_size(STREAM_WINDOW_BYTES).initial_connection_window_size(whole);
+    let mut serving = pin!(
+        builder.serve_connection_with_upgrades(TokioIo::new(Watched::new(stream, Arc::clone(&connection))), service)
+    );
+    let (mut seen, mut idle, mut is_closing, evicted) = (0, Duration::ZERO, false, connection.handle.closing());
+    for tick in 1_u64.. {
+        if let Ok(ended) = tokio::time::timeout(TICK, serving.as_mut()).await {
+            return ended.map_err(io::Error::other);
+        }
+        // A request with incomplete headers has not started.
+        let [started, finished] = [&connection.started, &connection.finished].map(|it| it.load(Ordering::Relaxed));
+        idle = if [started, finished] == [seen; 2] { idle.saturating_add(TICK) } else { Duration::ZERO };
+        seen = finished;
+        connection
+            .is_overdue
+            .store(started != finished && !connection.is_http2.load(Ordering::Relaxed), Ordering::Relaxed);
+        let is_over = match connection.port.is_closed() {
+            // GOAWAY loses no request.
+            true => connection.is_http2.load(Ordering::Relaxed) || idle >= DRAINING_IDLE_TIMEOUT,
+            false => idle >= IDLE_TIMEOUT,
+        };
+        let is_stalled = tick % (SEND_TIMEOUT.as_secs() / 2 / TICK.as_secs()) == 0 && connection.unread.advance();
+        if evicted.is_cancelled() || is_stalled || (is_closing && idle >= CLOSE_TIMEOUT) {
+            break;
+        }
+        if is_over && !is_closing {
+            (is_closing, idle) = (true, Duration::ZERO);
+            serving.as_mut().graceful_shutdown();
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_is_stalled_after_two_whole_periods() {
+        let unread = Unread::default();
+        let read = unread.add();
+        assert!(!unread.advance());
+        unread.remove(read);
+        unread.add();
+        assert_eq!([(); 3].map(|()| unread.advance()), [false, false, true]);
+    }
+}

@@ -1,0 +1,98 @@
+//! The endpoints of Services, and the choice among them.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::ops::Deref;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+
+use skep_httproute::Target;
+
+use crate::protocol::Ports;
+
+/// The endpoints that an ingress proxy tries for one request. Then the response is 502.
+#[doc(alias = "limit")]
+const TRIES_MAX: usize = 3;
+
+/// By Service and port name.
+#[derive(Default)]
+pub(crate) struct Endpoints(RwLock<HashMap<String, Vec<(String, Arc<Group>)>>>);
+
+/// The endpoints of one port.
+#[derive(Default)]
+pub(crate) struct Group {
+    /// Each with the value of its affinity cookie, which is the same in all proxies. Sorted by
+    /// that.
+    all: Vec<(u64, SocketAddr)>,
+    turn: AtomicUsize,
+}
+
+/// The endpoints to try for a request, in order.
+#[derive(Clone, Copy)]
+pub(crate) struct Candidates([SocketAddr; TRIES_MAX], usize);
+
+impl Endpoints {
+    pub(crate) fn set(&self, service: String, ports: Ports) {
+        let group = |addresses: Vec<SocketAddr>| {
+            let mut all: Vec<_> = addresses.into_iter().map(|address| (cookie(&service, address), address)).collect();
+            all.sort_unstable();
+            Arc::new(Group { all, turn: AtomicUsize::new(0) })
+        };
+        let ports: Vec<_> = ports.into_iter().map(|(name, addresses)| (name, group(addresses))).collect();
+        let mut services = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        if ports.is_empty() {
+            services.remove(&service)
+        } else {
+            services.insert(service, ports)
+        };
+    }
+
+    pub(crate) fn get(&self, target: &Target) -> Arc<Group> {
+        let services = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let port = services.get(&target.service).and_then(|ports| ports.iter().find(|(name, _)| *name == target.port));
+        port.map(|(_, group)| Arc::clone(group)).unwrap_or_default()
+    }
+}
+
+fn cookie(service: &str, address: SocketAddr) -> u64 {
+    let digest = ring::digest::digest(&ring::digest::SHA256, format!("{service} {address}").as_bytes());
+    digest.as_ref().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
+}
+
+impl Group {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    /// The position of the endpoint with an affinity cookie.
+    pub(crate) fn position(&self, cookie: u64) -> Option<usize> {
+        self.all.binary_search_by_key(&cookie, |(cookie, _)| *cookie).ok()
+    }
+
+    pub(crate) fn cookie(&self, endpoint: SocketAddr) -> Option<u64> {
+        self.all.iter().find(|(_, address)| *address == endpoint).map(|(cookie, _)| *cookie)
+    }
+
+    /// The endpoint at `first`, or else the next one in round-robin order, followed by fallbacks.
+    pub(crate) fn next(&self, first: Option<usize>) -> Candidates {
+        let first = first.unwrap_or_else(|| self.turn.fetch_add(1, Ordering::Relaxed));
+        let (before, after) = self.all.split_at(first.checked_rem(self.all.len()).unwrap_or(0));
+        after.iter().chain(before).map(|(_, address)| *address).collect()
+    }
+}
+
+impl FromIterator<SocketAddr> for Candidates {
+    fn from_iter<I: IntoIterator<Item = SocketAddr>>(all: I) -> Self {
+        let mut addresses = [SocketAddr::from(([0; 4], 0)); TRIES_MAX];
+        let len = addresses.iter_mut().zip(all).map(|(slot, address)| *slot = address).count();
+        Self(addresses, len)
+    }
+}
+
+impl Deref for Candidates {
+    type Target = [SocketAddr];
+
+    fn deref(&self) -> &[SocketAddr] {
+        &self.0[..self.1]
+    }
+}

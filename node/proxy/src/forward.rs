@@ -1,0 +1,285 @@
+//! Forwards a request: route matching, backend selection, mirrors and the response.
+
+use std::convert::Infallible;
+use std::mem::take;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+
+use http::header::{self, HeaderMap, HeaderValue};
+use http::{Method, Request, Response, StatusCode, Version};
+use http_body::Body as _;
+use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
+use skep_httproute::{CanaryChoice, Compiled, Matched, Origin, Target, cookie};
+use skep_ingress_annotations::Variables;
+
+use crate::connection::Connection;
+use crate::download::{Download, Timer};
+use crate::endpoints::Group;
+use crate::exchange::Exchange;
+use crate::state::{Proxy, State};
+use crate::upload::Upload;
+use crate::upstream::{Dial, Head, Pool};
+use crate::{access, headers};
+
+/// Mirrored requests in progress in an ingress proxy, and a quarter of that for one route. Further
+/// ones are not mirrored.
+#[doc(alias = "limit")]
+const MIRRORS_MAX: usize = 1_024;
+/// The timeout of a mirrored request. Then it is canceled.
+#[doc(alias = "limit")]
+const MIRROR_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A request that has matched a rule.
+pub(crate) struct Routed<'a> {
+    pub(crate) proxy: &'static Proxy,
+    pub(crate) pool: &'static Pool,
+    pub(crate) matched: Matched<State>,
+    /// The part of the listener.
+    pub(crate) gateway: Arc<Compiled<State>>,
+    /// The request as the client sent it, before any filter.
+    pub(crate) original: Variables<'a>,
+}
+
+/// A response of the proxy itself.
+pub(crate) struct Local {
+    pub(crate) status: StatusCode,
+    pub(crate) headers: Vec<(header::HeaderName, HeaderValue)>,
+    /// The body. By default it names an error's status.
+    pub(crate) text: Option<String>,
+}
+
+impl From<StatusCode> for Local {
+    fn from(status: StatusCode) -> Self {
+        Self { status, headers: Vec::new(), text: None }
+    }
+}
+
+impl Local {
+    pub(crate) fn redirect(status: u16, location: Option<String>) -> Self {
+        match (StatusCode::from_u16(status), location.map(HeaderValue::try_from)) {
+            (Ok(status), Some(Ok(location))) => {
+                Self { status, headers: vec![(header::LOCATION, location)], text: None }
+            }
+            _ => StatusCode::INTERNAL_SERVER_ERROR.into(),
+        }
+    }
+
+    fn into_response(self, is_head: bool) -> Response<Download> {
+        let has_text = !is_head && !self.status.is_redirection();
+        let text = has_text.then(|| self.text.unwrap_or_else(|| format!("{}\n", self.status)));
+        let mut response = Response::new(text.map(Download::text).unwrap_or_default());
+        *response.status_mut() = self.status;
+        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+        response.headers_mut().extend(self.headers);
+        response
+    }
+}
+
+pub(crate) async fn answer(
+    request: Request<Incoming>,
+    connection: Arc<Connection>,
+) -> Result<Response<Download>, Infallible> {
+    let (mut head, body) = request.into_parts();
+    let (is_head, is_http2) = (head.method == Method::HEAD, head.version == Version::HTTP_2);
+    connection.is_http2.store(is_http2, Ordering::Relaxed);
+    connection.has_body.store(!is_http2 && !body.is_end_stream(), Ordering::Relaxed);
+    let mut exchange = Box::new(Exchange::of_request(connection, &head));
+    let mut upgrade = None;
+    let mut response =
+        route(&mut head, body, &mut exchange, &mut upgrade).await.unwrap_or_else(|it| it.into_response(is_head));
+    exchange.status = response.status().as_u16();
+    if let Some([client, backend]) = upgrade {
+        tokio::spawn(relay(client, backend, exchange));
+        return Ok(response);
+    }
+    if !is_http2 && exchange.connection.port.is_closed() {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    exchange.set_unread(true);
+    response.body_mut().exchange = Some(exchange);
+    Ok(response)
+}
+
+async fn route(
+    head: &mut http::request::Parts,
+    body: Incoming,
+    exchange: &mut Exchange,
+    upgrade: &mut Option<[OnUpgrade; 2]>,
+) -> Result<Response<Download>, Local> {
+    let authority = headers::to_origin_form(head).ok_or(StatusCode::BAD_REQUEST)?;
+    let (host, uri, connection) = (headers::host(&authority), head.uri.clone(), &exchange.connection);
+    if headers::has_other_coding(&head.headers) {
+        return Err(StatusCode::NOT_IMPLEMENTED.into());
+    }
+    headers::clean(&mut head.headers);
+    let sender = headers::describe_sender(&mut head.headers, connection);
+    let (proxy, server_name) = (connection.port.proxy, connection.server_name.as_deref());
+    let (matched, gateway) = {
+        let table = proxy.table();
+        let (open, matched) = table.route(&connection.port.socket, server_name, &host, head)?;
+        // The listener has got a validation, or another CA, since the handshake.
+        let required = open.validation().map(|index| open.compiled.state.tls.frontend(Some(index))?.fingerprint());
+        let passed = connection.client_certificate.as_ref().map(|it| &it.validation);
+        if required.is_some_and(|required| required.is_none() || required != passed) {
+            return Err(StatusCode::MISDIRECTED_REQUEST.into());
+        }
+        (matched, Arc::clone(&open.compiled))
+    };
+    exchange.client = sender.address;
+    exchange.set_route(&matched.compiled().state.route);
+    let target = uri.path_and_query().map_or("/", |target| target.as_str());
+    let original = Variables { scheme: sender.scheme, host: &host, authority: authority.as_str(), target };
+    let routed = Routed { proxy, pool: &exchange.connection.port.worker.pool, matched, gateway, original };
+    let (is_head, origin) = (head.method == Method::HEAD, head.headers.get(header::ORIGIN).cloned());
+    let served = async {
+        let is_allowed = access::admit(&routed, exchange)?;
+        let own = Origin { scheme: sender.scheme, host: &host, port: sender.port };
+        if let Some(response) = routed.matched.filter_request(head, own) {
+            return Ok(response.map(|()| Download::default()));
+        }
+        let cookies = access::authenticate(&routed, head, is_allowed).await?;
+        let mut response = routed.forward(head, body, exchange, upgrade).await?;
+        for cookie in cookies {
+            response.headers_mut().append(header::SET_COOKIE, cookie);
+        }
+        Ok::<_, Local>(response)
+    };
+    let mut response = served.await.unwrap_or_else(|local| local.into_response(is_head));
+    routed.matched.filter_response(response.headers_mut(), origin.as_ref());
+    Ok(response)
+}
+
+impl Routed<'_> {
+    async fn forward(
+        &self,
+        head: &mut http::request::Parts,
+        body: Incoming,
+        exchange: &mut Exchange,
+        upgrade: &mut Option<[OnUpgrade; 2]>,
+    ) -> Result<Response<Download>, Local> {
+        let is_grpc =
+            head.headers.get(header::CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
+        // gRPC clients take 503 for UNAVAILABLE, which a GRPCRoute promises.
+        let invalid = if is_grpc { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::INTERNAL_SERVER_ERROR };
+        let (target, policy) = (self.matched.target().ok_or(invalid)?, self.matched.policy());
+
+        let bytes_max = policy.and_then(|policy| policy.body_bytes_max);
+        if bytes_max.is_some_and(|max| body.size_hint().lower() > max) {
+            return Err(StatusCode::PAYLOAD_TOO_LARGE.into());
+        }
+        let (group, sticky, (target, route)) = self.choose(target, &head.headers);
+        let mut dial = Dial::of(target, route, &self.gateway.state).ok_or(invalid)?;
+        if group.is_empty() {
+            return Err(StatusCode::SERVICE_UNAVAILABLE.into());
+        }
+        let client = head.extensions.remove::<OnUpgrade>().filter(|_| head.headers.contains_key(header::UPGRADE));
+        dial.http2 &= client.is_none();
+        exchange.send_span(&mut head.headers);
+        let is_http2 = head.version == Version::HTTP_2;
+        let (head, endpoints) = (
+            Head { method: take(&mut head.method), uri: take(&mut head.uri), headers: take(&mut head.headers) },
+            group.next(sticky),
+        );
+        let upload = Upload::new(body, is_http2, bytes_max, is_grpc && is_http2 && dial.http2);
+        // If this future is dropped, so is the client's body.
+        let sent_whole = upload.abort_on_drop();
+        self.matched.mirrors().filter(|_| client.is_none()).for_each(|target| self.mirror(target, &head, &upload));
+
+        let pauses = policy.map(|policy| [policy.send_timeout, policy.read_timeout]).unwrap_or_default();
+        let mut timer = Timer::new(self.matched.rule().timeout, pauses);
+        let mut sending = pin!(self.pool.send(&head, upload.share(), &endpoints, &dial));
+        let sent = std::future::poll_fn(|cx| match sending.as_mut().poll(cx) {
+            Poll::Pending => timer.as_mut().map_or(Poll::Pending, |timer| timer.poll(cx, &upload).map(|()| None)),
+            sent => sent.map(Some),
+        });
+        let (mut response, mut lease) = sent.await.ok_or(StatusCode::GATEWAY_TIMEOUT)?.map_err(|error| {
+            tracing::debug!(service = target.service, endpoints = ?&*endpoints, ?error, "backend request failed");
+            upload.failure().unwrap_or(StatusCode::BAD_GATEWAY)
+        })?;
+        exchange.set_endpoint(lease.endpoint());
+        lease.hold(sent_whole);
+        *response.version_mut() = Version::default();
+        if sticky.is_none() || endpoints.first() != Some(&lease.endpoint()) {
+            self.set_affinity(response.headers_mut(), || group.cookie(lease.endpoint()));
+        }
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            *upgrade = Some([client.ok_or(StatusCode::BAD_GATEWAY)?, hyper::upgrade::on(&mut response)]);
+            lease.detach();
+            return Ok(response.map(|_| Download::default()));
+        }
+        headers::remove_hop_by_hop(response.headers_mut());
+        timer.iter_mut().for_each(|timer| _ = timer.advance());
+        Ok(response.map(|body| Download::stream(body, lease, timer)))
+    }
+
+    /// The endpoints of the target or of its canary, the position of the one with the request's
+    /// affinity cookie, and the target that says how to connect, with its part.
+    fn choose<'a>(
+        &'a self,
+        target: &'a Target,
+        headers: &HeaderMap,
+    ) -> (Arc<Group>, Option<usize>, (&'a Target, &'a Compiled<State>)) {
+        let affinity = self.matched.policy().and_then(|policy| policy.affinity.as_ref());
+        let cookie =
+            affinity.and_then(|it| u64::from_str_radix(std::str::from_utf8(cookie(headers, &it.name)?).ok()?, 16).ok());
+        let find = |target, protocol| {
+            let group = self.proxy.endpoints.get(target);
+            let sticky = cookie.and_then(|cookie| group.position(cookie));
+            (group, sticky, protocol)
+        };
+        let main = find(target, (target, &**self.matched.compiled()));
+        let Some((canary, route, choice)) = self.matched.canary(headers) else { return main };
+        // In ingress-nginx, a canary has the protocol of the main Ingress.
+        let canary = find(
+            canary,
+            if canary.tls.is_some() || (canary.http2 && target.tls.is_none()) { (canary, route) } else { main.2 },
+        );
+        let is_for_canary = match choice {
+            CanaryChoice::Forced(is_chosen) => is_chosen,
+            CanaryChoice::Weighted(is_chosen) => main.1.is_none() && (is_chosen || canary.1.is_some()),
+        };
+        if is_for_canary && !canary.0.is_empty() { canary } else { main }
+    }
+
+    fn set_affinity(&self, headers: &mut HeaderMap, cookie: impl FnOnce() -> Option<u64>) {
+        let Some(affinity) = self.matched.policy().and_then(|policy| policy.affinity.as_ref()) else { return };
+        let (name, path) = (&affinity.name, affinity.path.as_deref().unwrap_or(self.matched.common_path()));
+        let secure =
+            if self.original.scheme == "https" && !affinity.attributes.ends_with("Secure") { "; Secure" } else { "" };
+        let text = |cookie| format!("{name}={cookie:016x}; Path={path}; HttpOnly{}{secure}", affinity.attributes);
+        if let Some(Ok(value)) = cookie().map(text).map(HeaderValue::try_from) {
+            headers.append(header::SET_COOKIE, value);
+        }
+    }
+
+    /// Sends a copy in the background, unless too many are in progress.
+    fn mirror(&self, target: &Target, head: &Head, upload: &Upload) {
+        let (proxy, pool, route) = (self.proxy, self.pool, self.matched.compiled());
+        let Some(room) = route.state.route.mirrors.take(MIRRORS_MAX / 4).zip(proxy.mirrors.take(MIRRORS_MAX)) else {
+            return skep_https::count_refusal("ingress mirrors", "full");
+        };
+        let Some(dial) = Dial::of(target, route, &self.gateway.state) else { return };
+        let (head, upload, endpoints) = (head.clone(), upload.mirror(), proxy.endpoints.get(target).next(None));
+        tokio::spawn(tokio::time::timeout(MIRROR_TIMEOUT, async move {
+            let _room = room;
+            if let Ok((response, lease)) = pool.send(&head, upload, &endpoints, &dial).await {
+                Download::stream(response.into_body(), lease, None).discard().await;
+            }
+        }));
+    }
+}
+
+/// Joins the two connections of a WebSocket.
+async fn relay(client: OnUpgrade, backend: OnUpgrade, exchange: Box<Exchange>) {
+    let joined = async {
+        let (client, backend) = tokio::try_join!(client, backend).map_err(std::io::Error::other)?;
+        skep_streaming::pipe(hyper_util::rt::TokioIo::new(client), hyper_util::rt::TokioIo::new(backend)).await
+    };
+    if let Some(Err(error)) = exchange.connection.handle.closing().run_until_cancelled(joined).await {
+        tracing::debug!(%error, "WebSocket failed");
+    }
+}

@@ -1,0 +1,112 @@
+//! Limits for each client of a route, by the generic cell rate algorithm.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use skep_clock::InstantExt as _;
+use skep_https::Source;
+use skep_ingress_annotations::Limits;
+
+use crate::state::lock;
+
+/// The clients that an ingress proxy tracks for the limits of one route. Further ones share the
+/// limits of one client.
+#[doc(alias = "limit")]
+const CLIENTS_MAX: usize = 1 << 16;
+
+/// `None` is for all clients that find the map full.
+type Clients = Mutex<HashMap<Option<Source>, Client>>;
+
+#[derive(Default)]
+pub(crate) struct Limiter(Arc<Clients>);
+
+/// A request of a client, until it is dropped.
+pub(crate) struct InProgress(Arc<Clients>, Option<Source>);
+
+struct Client {
+    /// For the limits per second and per minute: when the requests so far are paid for.
+    paid: [Instant; 2],
+    in_progress: u32,
+}
+
+/// The client has exceeded a limit.
+pub(crate) struct Exceeded;
+
+impl Limiter {
+    /// Counts a request. `None` if the client has no limits.
+    pub(crate) fn take(
+        &self,
+        limits: &Limits,
+        client: IpAddr,
+        now: impl FnOnce() -> Instant,
+    ) -> Result<Option<InProgress>, Exceeded> {
+        let Limits { per_second, per_minute, burst_multiplier, concurrent, exempt, .. } = limits;
+        if per_second | per_minute | concurrent == 0 || exempt.iter().any(|range| range.contains(&client)) {
+            return Ok(None);
+        }
+        let (now, mut clients) = (now(), lock(&self.0));
+        let key =
+            Some(client.into()).filter(|source| clients.len() < CLIENTS_MAX || clients.contains_key(&Some(*source)));
+        let client = clients.entry(key).or_insert(Client { paid: [now; 2], in_progress: 0 });
+        let mut paid = client.paid;
+        for (paid, (period, rate)) in paid.iter_mut().zip([(1, *per_second), (60, *per_minute)]) {
+            let period = Duration::from_secs(period);
+            let Some(cost) = period.checked_div(rate) else { continue };
+            if paid.duration_since(now) > period.saturating_mul(*burst_multiplier) {
+                return Err(Exceeded);
+            }
+            *paid = now.max(*paid).plus(cost);
+        }
+        if *concurrent > 0 && client.in_progress >= *concurrent {
+            return Err(Exceeded);
+        }
+        *client = Client { paid, in_progress: client.in_progress + 1 };
+        Ok(Some(InProgress(Arc::clone(&self.0), key)))
+    }
+
+    /// Forgets the clients that are like new ones.
+    pub(crate) fn sweep(&self) {
+        let mut clients = lock(&self.0);
+        if clients.capacity() > 0 {
+            let now = Instant::now();
+            clients.retain(|_, client| client.in_progress > 0 || client.paid.iter().any(|paid| *paid > now));
+            let len = clients.len();
+            clients.shrink_to(len * 4);
+        }
+    }
+}
+
+impl Drop for InProgress {
+    fn drop(&mut self) {
+        if let Some(client) = lock(&self.0).get_mut(&self.1) {
+            client.in_progress -= 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_gets_its_burst_and_then_its_rate() {
+        let exempt = vec!["192.0.2.9/32".parse().unwrap()];
+        let limits = Limits { per_second: 10, burst_multiplier: 5, exempt, ..Limits::default() };
+        let (limiter, start) = (Limiter::default(), Instant::now());
+        let served = |host: u8, after_s: u64| {
+            let now = start.plus(Duration::from_secs(after_s));
+            (0..100).filter(|_| limiter.take(&limits, [192, 0, 2, host].into(), || now).is_ok()).count()
+        };
+        // As in nginx, the burst is in addition to the first request.
+        assert_eq!([served(1, 0), served(2, 0), served(1, 2), served(9, 0)], [51, 51, 20, 100]);
+
+        let limits = Limits { concurrent: 1, ..Limits::default() };
+        let take = || limiter.take(&limits, [192, 0, 2, 3].into(), || start).ok();
+        let first = take().unwrap();
+        assert!(take().is_none());
+        drop(first);
+        assert!(take().is_some());
+    }
+}

@@ -1,0 +1,144 @@
+//! The proxy's process, as the daemon sees it. It faces the internet, so its output is hostile.
+
+use std::ffi::OsStr;
+use std::io;
+use std::process::Stdio;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+use skep_httproute::Report;
+use tokio::io::{AsyncWriteExt as _, BufWriter};
+use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
+use tokio_util::codec::{FramedRead, LinesCodec};
+use tracing::level_filters::LevelFilter;
+
+use crate::protocol::{Input, Message, Options, Stats, Synced};
+
+/// The name under which the binary acts as the proxy.
+pub(crate) const NAME: &str = "skep-proxy";
+/// The variable with the proxy's log filter.
+pub(crate) const LOG_FILTER: &str = "SKEP_LOG";
+/// The other variables that the proxy gets. The daemon's may hold credentials.
+const INHERITED: [&str; 4] = ["LD_LIBRARY_PATH", "RUST_BACKTRACE", "SSL_CERT_DIR", "SSL_CERT_FILE"];
+/// A proxy that does not read or respond for this long is replaced. Longer than a handover may
+/// take.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
+const LOG_LINE_BYTES_MAX: usize = 64 << 10;
+
+/// A running proxy. Once it listens, it keeps serving its last state when this value is dropped or
+/// the daemon dies, until the next proxy takes over or [`stop`](crate::stop) is called.
+pub struct Process {
+    child: Child,
+    input: BufWriter<ChildStdin>,
+    output: FramedRead<ChildStdout, LinesCodec>,
+}
+
+/// Whether the binary was started by [`Process::start`], and must call
+/// [`server_main`](crate::server_main).
+#[must_use]
+pub fn is_server(argv0: &OsStr) -> bool {
+    argv0 == NAME
+}
+
+impl Process {
+    /// Starts the caller's binary as a proxy, in the caller's namespaces and cgroup. The caller
+    /// must be root.
+    ///
+    /// # Errors
+    /// The process cannot be started.
+    pub async fn start(options: &Options) -> io::Result<Self> {
+        // An upgrade may have replaced the file at the binary's path.
+        let mut command = Command::new("/proc/self/exe");
+        // Libraries warn about what any client can send.
+        let filter = format!("opentelemetry=warn,skep=warn,skep_proxy={}", LevelFilter::current());
+        command.arg0(NAME).env_clear().env(LOG_FILTER, filter);
+        command.envs(INHERITED.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        let pipes = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
+        let ((input, output), log) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
+        tokio::spawn(copy_log(log));
+        let output = FramedRead::new(output, LinesCodec::new_with_max_length(RESPONSE_BYTES_MAX));
+        let mut process = Self { child, input: BufWriter::new(input), output };
+        process.send(options).await?;
+        Ok(process)
+    }
+
+    /// The process ID, until it has exited.
+    #[must_use]
+    pub fn id(&self) -> Option<u32> {
+        self.child.id()
+    }
+
+    /// Queues a change.
+    ///
+    /// # Errors
+    /// The proxy has exited, or hangs.
+    pub async fn apply(&mut self, change: Input) -> io::Result<()> {
+        self.send(&Message::Change(change)).await
+    }
+
+    /// Waits until all changes are in effect, and opens and closes sockets as they say. The first
+    /// call takes over from the running proxy. New sockets get the ports of the `former` report if
+    /// these are free, because Services still lead there.
+    ///
+    /// # Errors
+    /// The proxy has exited, or hangs.
+    pub async fn sync(&mut self, former: Report) -> io::Result<Synced> {
+        self.call(&Message::Sync(former)).await
+    }
+
+    /// Reads the counters.
+    ///
+    /// # Errors
+    /// The proxy has exited, or hangs.
+    pub async fn stats(&mut self) -> io::Result<Stats> {
+        self.call(&Message::Stats).await
+    }
+
+    /// Waits until the proxy exits, and describes that. Cancel safe.
+    pub async fn exited(&mut self) -> io::Error {
+        self.child.wait().await.map_or_else(|error| error, |status| io::Error::other(status.to_string()))
+    }
+
+    /// Kills the proxy, with its connections.
+    pub async fn kill(mut self) {
+        let _exited = self.child.kill().await;
+    }
+
+    async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
+        let mut line = serde_json::to_vec(message)?;
+        line.push(b'\n');
+        tokio::time::timeout(TIMEOUT, self.input.write_all(&line)).await?
+    }
+
+    async fn call<T: DeserializeOwned>(&mut self, message: &Message) -> io::Result<T> {
+        self.send(message).await?;
+        let response = async {
+            self.input.flush().await?;
+            let line = self.output.next().await.ok_or(io::ErrorKind::UnexpectedEof)?.map_err(io::Error::other)?;
+            Ok(serde_json::from_str(&line)?)
+        };
+        tokio::time::timeout(TIMEOUT, response).await?
+    }
+}
+
+/// Copies the proxy's JSON lines to the daemon's log.
+async fn copy_log(log: ChildStderr) {
+    let mut lines = FramedRead::new(log, LinesCodec::new_with_max_length(LOG_LINE_BYTES_MAX));
+    while let Some(Ok(line)) = lines.next().await {
+        let mut fields: Map<String, Value> = serde_json::from_str(&line).unwrap_or_default();
+        let [level, message, _] = ["level", "message", "timestamp"].map(|key| fields.remove(key).unwrap_or_default());
+        let (message, fields) =
+            (message.as_str().unwrap_or(&line).replace(char::is_control, " "), Value::Object(fields));
+        match level.as_str() {
+            Some("TRACE" | "DEBUG") => tracing::debug!(%fields, "{message}"),
+            Some("INFO") => tracing::info!(%fields, "{message}"),
+            Some("WARN") => tracing::warn!(%fields, "{message}"),
+            _ => tracing::error!(%fields, "{message}"),
+        }
+    }
+}

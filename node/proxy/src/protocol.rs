@@ -1,0 +1,91 @@
+//! The messages between the daemon and its proxy, one JSON value per line. Both run the same
+//! binary, so these formats can change freely.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+use skep_httproute::{Part, Report};
+
+/// The upper bounds of the buckets in [`RouteStats`].
+pub const DURATION_BOUNDS_MS: [u64; 12] = [1, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000];
+
+/// The labels `limit` and `reason` of the counters in [`Stats`].
+pub const REFUSALS: [(&str, &str); 9] = [
+    ("ingress_connections", "evicted"),
+    ("ingress_connections", "full"),
+    ("ingress_requests", "account"),
+    ("ingress_requests", "total"),
+    ("ingress_requests", "route"),
+    ("ingress_requests", "client"),
+    ("ingress_mirrors", "full"),
+    ("ingress_passwords", "full"),
+    ("ingress_access_log", "full"),
+];
+
+/// The settings of a proxy, and the first line of its input.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Options {
+    /// The node's addresses, on which it listens.
+    pub addresses: Vec<IpAddr>,
+    /// The directory for its root directory, and for the sockets at which a successor takes over.
+    pub dir: PathBuf,
+    /// The `TracingConfiguration` that names the trace collector.
+    pub traces: Option<PathBuf>,
+}
+
+/// The usable endpoints of a Service, by the name of its port.
+pub type Ports = BTreeMap<String, Vec<SocketAddr>>;
+
+/// A change. It takes effect in order, and has no response.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Input {
+    /// Sets or removes a part, by the name of its Secret.
+    Part(String, Option<Box<Part>>),
+    /// Sets the endpoints of a Service, by `namespace/name`.
+    Endpoints(String, Ports),
+}
+
+/// Each line after the options.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Message {
+    Change(Input),
+    /// Gets [`Synced`].
+    Sync(Report),
+    /// Gets [`Stats`].
+    Stats,
+}
+
+/// All earlier changes are in effect.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Synced {
+    /// The listening sockets.
+    pub report: Report,
+    /// Whether all listeners have their sockets.
+    pub is_complete: bool,
+    /// The parts whose compilation panicked since the last response. They are not served.
+    pub panicked: Vec<String>,
+}
+
+/// Counters since the proxy's start.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Stats {
+    /// The parts with requests since the last response. The empty name is for requests without one.
+    pub routes: Vec<(String, RouteStats)>,
+    /// In the order of [`REFUSALS`].
+    pub refusals: [u64; REFUSALS.len()],
+    /// The open client connections.
+    pub connections: u64,
+}
+
+/// The finished requests of a part.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct RouteStats {
+    /// By the first digit of the status, from 1 to 5.
+    pub statuses: [u64; 5],
+    /// By the first of [`DURATION_BOUNDS_MS`] that they did not exceed.
+    pub durations: [u64; DURATION_BOUNDS_MS.len()],
+    /// The sum of their durations.
+    pub duration_us: u64,
+}

@@ -1,0 +1,185 @@
+//! The proxy's process.
+
+use std::collections::HashMap;
+use std::io::{self, BufRead as _, Write as _};
+use std::process::ExitCode;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use serde::Serialize;
+use skep_httproute::{Compiled, Part, Report};
+use skep_telemetry::Registry;
+use tokio::net::UnixListener;
+use tokio_util::sync::CancellationToken;
+
+use crate::handover::{self, Predecessors};
+use crate::process::{LOG_FILTER, NAME};
+use crate::protocol::{Input, Message, Options, REFUSALS, Stats, Synced};
+use crate::sockets::Sockets;
+use crate::state::{Count, Proxy, Route, State, lock};
+use crate::{confine, tls};
+
+/// How long a replaced ingress proxy serves its remaining connections, such as WebSockets. Then it
+/// exits.
+#[doc(alias = "limit")]
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3_600);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Follows the daemon.
+struct Server {
+    proxy: &'static Proxy,
+    sockets: Arc<Mutex<Sockets>>,
+    /// Until the first [`Message::Sync`].
+    predecessors: Option<Predecessors>,
+    /// The requests in progress of each namespace that has a part.
+    namespaces: HashMap<String, Weak<Count>>,
+    panicked: Vec<String>,
+}
+
+/// Runs the proxy until it has been replaced or stopped, and returns its exit code.
+#[must_use]
+pub fn server_main() -> ExitCode {
+    // Signals from the daemon's terminal must not reach the proxy.
+    let _leader = nix::unistd::setsid();
+    // The kernel has named the process `exe`.
+    let _unnamed = std::fs::write("/proc/self/comm", NAME);
+    let Err(error) = run() else { return ExitCode::SUCCESS };
+    let _unread = writeln!(io::stderr(), "the ingress proxy failed: {error}");
+    ExitCode::FAILURE
+}
+
+fn run() -> io::Result<()> {
+    let mut line = String::new();
+    io::stdin().read_line(&mut line)?;
+    let Options { addresses, dir, traces } = serde_json::from_str(&line)?;
+    let filter = std::env::var(LOG_FILTER).unwrap_or_default();
+    let log = skep_telemetry::Settings { json: true, filter, traces, service: NAME };
+    skep_telemetry::init(&log).map_err(io::Error::other)?;
+    skep_supervisor::install_panic_hook();
+
+    // All that needs privileges, or the host's files.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let (predecessors, successors) = handover::register(&dir)?;
+    let proxy: &'static Proxy = Box::leak(Box::new(Proxy::new(addresses.clone())?));
+    tls::load_system_roots();
+    confine::confine(&dir.join("root"))?;
+
+    let (sockets, done) = (Arc::new(Mutex::new(Sockets::new(proxy, addresses))), CancellationToken::new());
+    let (namespaces, panicked) = Default::default();
+    let server =
+        Server { proxy, sockets: Arc::clone(&sockets), predecessors: Some(predecessors), namespaces, panicked };
+    let orphaned = done.clone();
+    runtime.spawn_blocking(move || server.follow(&orphaned));
+    runtime.spawn(async {
+        loop {
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+            proxy.sweep();
+        }
+    });
+    successors.set_nonblocking(true)?;
+    let served = runtime.block_on(async {
+        done.run_until_cancelled(answer_successors(UnixListener::from_std(successors)?, &sockets, &done)).await;
+        lock(&sockets).close();
+        proxy.open.close();
+        let _unfinished = tokio::time::timeout(DRAIN_TIMEOUT, proxy.open.wait()).await;
+        Ok(())
+    });
+    proxy.access_log.flush();
+    skep_telemetry::finish_traces();
+    runtime.shutdown_background();
+    served
+}
+
+async fn answer_successors(listener: UnixListener, sockets: &Arc<Mutex<Sockets>>, done: &CancellationToken) {
+    loop {
+        let Ok(stream) = listener.accept().await.and_then(|(stream, _)| stream.into_std()) else {
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+            continue;
+        };
+        let (sockets, done) = (Arc::clone(sockets), done.clone());
+        // Not in the pool for blocking tasks, which name lookups may fill.
+        let _refused =
+            std::thread::Builder::new().spawn(move || match handover::answer(&stream, || lock(&sockets).duplicate()) {
+                Ok(true) => done.cancel(),
+                Ok(false) => {}
+                Err(error) => tracing::warn!(%error, "failed to hand over to a new ingress proxy"),
+            });
+    }
+}
+
+impl Server {
+    /// Blocks until the daemon has exited. A proxy that never listened is then `done`.
+    fn follow(mut self, done: &CancellationToken) {
+        // An incomplete line means that the daemon died while it wrote.
+        let lines = io::stdin().lock().lines().map_while(Result::ok);
+        for message in lines.map_while(|line| serde_json::from_str(&line).ok()) {
+            match message {
+                Message::Change(Input::Part(name, Some(part))) => self.insert(name, *part),
+                Message::Change(Input::Part(name, None)) => self.remove(&name),
+                Message::Change(Input::Endpoints(service, ports)) => self.proxy.endpoints.set(service, ports),
+                Message::Sync(former) => respond(&self.sync(&former)),
+                Message::Stats => respond(&self.stats()),
+            }
+        }
+        if self.predecessors.is_some() {
+            done.cancel();
+        }
+    }
+
+    fn insert(&mut self, name: String, part: Part) {
+        let held = lock(&self.proxy.routes).get(&name).cloned();
+        let route = held.unwrap_or_else(|| {
+            let slot = self.namespaces.entry(part.namespace().to_owned()).or_default();
+            let namespace = slot.upgrade().unwrap_or_default();
+            *slot = Arc::downgrade(&namespace);
+            Arc::new(Route::new(&name, &part.rank.1, namespace))
+        });
+        let compile = || {
+            let state = State::new(&part, Arc::clone(&route));
+            Compiled::new(part, state)
+        };
+        let Ok(compiled) = skep_supervisor::catch(compile) else {
+            self.remove(&name);
+            return self.panicked.push(name);
+        };
+        for problem in &compiled.problems {
+            tracing::warn!(secret = name, problem, "ignoring a part of the routes");
+        }
+        // The former part is dropped after the lock.
+        let _former = skep_supervisor::fail_stop("ingress routes", || self.proxy.table_mut().insert(&name, compiled));
+        lock(&self.proxy.routes).insert(name, route);
+    }
+
+    fn remove(&mut self, name: &str) {
+        let _former = skep_supervisor::fail_stop("ingress routes", || self.proxy.table_mut().remove(name));
+        lock(&self.proxy.routes).remove(name);
+    }
+
+    fn sync(&mut self, former: &Report) -> Synced {
+        let predecessors = self.predecessors.take().unwrap_or_default();
+        let inherited = predecessors.take();
+        let mut sockets = lock(&self.sockets);
+        let is_complete = sockets.ensure(inherited, former);
+        predecessors.drain();
+        Synced { report: sockets.report(), is_complete, panicked: std::mem::take(&mut self.panicked) }
+    }
+
+    fn stats(&mut self) -> Stats {
+        self.namespaces.retain(|_, count| count.strong_count() > 0);
+        let text = Registry::global().encode();
+        let refusals = REFUSALS.map(|(limit, reason)| {
+            let series = format!("skep_limit_refusals_total{{limit=\"{limit}\",reason=\"{reason}\"}} ");
+            text.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok()).unwrap_or(0)
+        });
+        let connections = self.proxy.workers.iter().map(|worker| worker.connections.get()).sum::<usize>();
+        let all = lock(&self.proxy.routes);
+        let all = all.iter().map(|(name, route)| (name.as_str(), route)).chain([("", &self.proxy.unmatched)]);
+        let routes = all.filter_map(|(name, route)| Some((name.to_owned(), route.counters.changed()?))).collect();
+        Stats { routes, refusals, connections: connections as u64 }
+    }
+}
+
+fn respond(response: &impl Serialize) {
+    let line = serde_json::to_string(response).unwrap_or_default();
+    let _exited = writeln!(io::stdout(), "{line}");
+}

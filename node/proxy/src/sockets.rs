@@ -1,0 +1,138 @@
+//! The listening sockets: one for each port of a Gateway and address of the node.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::os::fd::AsFd as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use http::HeaderValue;
+use rustix::net::sockopt;
+use skep_httproute::{Report, Socket};
+use tokio::net::TcpSocket;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::accept;
+use crate::handover::Listening;
+use crate::state::Proxy;
+use crate::worker::Worker;
+
+const BACKLOG: u32 = 4_096;
+/// How long a client of an ingress proxy may leave a response unread or unacknowledged. Then the
+/// connection is closed.
+#[doc(alias = "limit")]
+pub(crate) const SEND_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(crate) struct Sockets {
+    proxy: &'static Proxy,
+    /// Empty after [`Sockets::close`].
+    addresses: Vec<IpAddr>,
+    open: BTreeMap<(Socket, IpAddr), Open>,
+}
+
+/// What the connections of a listening socket share in one worker.
+pub(crate) struct Port {
+    pub(crate) proxy: &'static Proxy,
+    pub(crate) worker: &'static Worker,
+    pub(crate) socket: Socket,
+    /// The value of `X-Forwarded-Port`.
+    pub(crate) number: HeaderValue,
+    is_closed: AtomicBool,
+}
+
+/// Dropping it closes the socket. Its connections end after their requests in progress.
+struct Open {
+    address: SocketAddr,
+    tcp: TcpListener,
+    /// For each worker, with the task that accepts.
+    ports: Vec<(Arc<Port>, AbortOnDropHandle<()>)>,
+}
+
+impl Port {
+    /// Whether clients should move to a new connection.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.ports.iter().for_each(|(port, _)| port.is_closed.store(true, Ordering::Relaxed));
+    }
+}
+
+impl Sockets {
+    pub(crate) fn new(proxy: &'static Proxy, addresses: Vec<IpAddr>) -> Self {
+        Self { proxy, addresses, open: BTreeMap::new() }
+    }
+
+    /// Opens and closes sockets as the table says. Returns whether all are open.
+    pub(crate) fn ensure(&mut self, inherited: Listening, former: &Report) -> bool {
+        let adopted = inherited.into_iter().filter_map(|(socket, fd)| {
+            let tcp = TcpListener::from(fd);
+            Some(((socket, tcp.local_addr().ok()?.ip()), tcp))
+        });
+        let (mut adopted, wanted) = (adopted.collect::<BTreeMap<_, _>>(), self.proxy.table().sockets());
+        self.open.retain(|(socket, _), _| wanted.contains(socket));
+        for (socket, &ip) in wanted.iter().flat_map(|socket| self.addresses.iter().map(move |ip| (socket, ip))) {
+            let key = (socket.clone(), ip);
+            if self.open.contains_key(&key) {
+                continue;
+            }
+            let held = former.get(&socket.to_string()).into_iter().flatten().find(|held| held.ip() == ip);
+            let tcp = adopted.remove(&key).or_else(|| listen(*held?).ok()).map_or_else(|| listen((ip, 0).into()), Ok);
+            match tcp.and_then(|tcp| Open::new(self.proxy, socket, tcp)) {
+                Ok(open) => drop(self.open.insert(key, open)),
+                Err(error) => tracing::warn!(%socket, %ip, %error, "failed to listen for a Gateway; retrying"),
+            }
+        }
+        self.open.len() == wanted.len() * self.addresses.len()
+    }
+
+    pub(crate) fn report(&self) -> Report {
+        let mut report = Report::new();
+        for ((socket, _), open) in &self.open {
+            report.entry(socket.to_string()).or_default().push(open.address);
+        }
+        report
+    }
+
+    /// The sockets, for a successor.
+    pub(crate) fn duplicate(&self) -> Listening {
+        let fd = |open: &Open| open.tcp.as_fd().try_clone_to_owned().ok();
+        self.open.iter().filter_map(|((socket, _), open)| Some((socket.clone(), fd(open)?))).collect()
+    }
+
+    /// Closes all sockets for good.
+    pub(crate) fn close(&mut self) {
+        self.addresses.clear();
+        self.open.clear();
+    }
+}
+
+impl Open {
+    fn new(proxy: &'static Proxy, socket: &Socket, tcp: TcpListener) -> io::Result<Self> {
+        // Connections inherit it.
+        sockopt::set_tcp_user_timeout(&tcp, SEND_TIMEOUT.as_millis().try_into().unwrap_or(u32::MAX))?;
+        tcp.set_nonblocking(true)?;
+        let start = |worker: &'static Worker| {
+            let (_runtime, is_closed) = (worker.runtime.enter(), AtomicBool::new(false));
+            let own = tokio::net::TcpListener::from_std(tcp.try_clone()?)?;
+            let port = Arc::new(Port { proxy, worker, socket: socket.clone(), number: socket.port.into(), is_closed });
+            // A proxy that drains waits for this task, and so for a connection that is just
+            // accepted.
+            let accepting = proxy.open.spawn(accept::accept(own, Arc::clone(&port)));
+            Ok((port, AbortOnDropHandle::new(accepting)))
+        };
+        Ok(Self { address: tcp.local_addr()?, ports: proxy.workers.iter().map(start).collect::<io::Result<_>>()?, tcp })
+    }
+}
+
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)?.into_std()
+}

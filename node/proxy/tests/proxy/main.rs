@@ -1,0 +1,137 @@
+//! Real proxy processes, with clients and backends on the loopback interface. Needs root.
+#![allow(clippy::unwrap_used)]
+
+mod peers;
+mod policy;
+mod process;
+mod protocols;
+
+use std::net::SocketAddr;
+use std::process::ExitCode;
+
+use futures::future::LocalBoxFuture;
+use libtest_mimic::{Arguments, Trial};
+use serde_json::{Value, from_value, json};
+use skep_ingress_annotations::Annotations;
+use skep_proxy::{Input, Options, Process};
+
+use self::peers::{Client, WITHIN};
+
+/// A proxy with one port. It is killed with this value.
+struct Proxy {
+    process: Process,
+    options: Options,
+    /// The listeners' part.
+    gateway: Value,
+    address: SocketAddr,
+    dir: tempfile::TempDir,
+}
+
+macro_rules! tests {
+    ($($module:ident::$name:ident),+ $(,)?) => {
+        [$((stringify!($name), (|| Box::pin($module::$name())) as fn() -> LocalBoxFuture<'static, ()>)),+]
+    };
+}
+
+fn main() -> ExitCode {
+    if skep_proxy::is_server(&std::env::args_os().next().unwrap_or_default()) {
+        return skep_proxy::server_main();
+    }
+    let tests = tests![
+        process::every_thread_is_confined,
+        process::no_request_is_lost_when_proxies_take_over,
+        process::requests_are_counted_and_logged,
+        protocols::an_unsent_request_goes_to_another_endpoint,
+        protocols::http2_calls_do_not_wait_for_each_other,
+        protocols::unusual_clients_get_their_responses,
+        protocols::a_mirror_gets_the_body,
+        protocols::only_trusted_proxies_name_the_client,
+        protocols::certificates_are_validated_in_both_directions,
+        policy::annotations_limit_requests,
+        policy::annotations_authenticate_requests,
+        policy::a_cookie_keeps_its_endpoint,
+    ];
+    let trials = tests.map(|(name, test)| {
+        Trial::test(name, move || {
+            let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+            Ok(runtime.block_on(async { tokio::time::timeout(WITHIN, test()).await })?)
+        })
+    });
+    libtest_mimic::run(&Arguments::from_args(), trials.into()).exit_code()
+}
+
+fn listener() -> Value {
+    json!({"socket": {"gateway": "a/front", "port": 80}, "hostname": "", "tls": false})
+}
+
+fn target(service: &str) -> Value {
+    json!({"service": service, "port": "", "h2c": false})
+}
+
+/// The policy for these annotations of ingress-nginx.
+fn policy(annotations: &[(&str, &str)]) -> Value {
+    let all =
+        annotations.iter().map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), (*value).to_owned()));
+    let parsed = Annotations::parse(&all.collect());
+    assert!(parsed.findings.iter().all(|finding| finding.warning().is_none()), "{:?}", parsed.findings);
+    json!(parsed.policy)
+}
+
+impl Proxy {
+    async fn start(edge: Value) -> Self {
+        Self::with(json!({"listeners": [listener()], "frontend": {"edge": edge}})).await
+    }
+
+    async fn with(gateway: Value) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options { addresses: vec![[127, 0, 0, 1].into()], dir: dir.path().to_owned(), traces: None };
+        let (process, address) = (Process::start(&options).await.unwrap(), ([0; 4], 0).into());
+        let mut proxy = Self { process, options, gateway: gateway.clone(), address, dir };
+        proxy.set("gateway-1", gateway).await;
+        proxy
+    }
+
+    async fn set(&mut self, name: &str, part: Value) {
+        self.process.apply(Input::Part(name.to_owned(), from_value(part).unwrap())).await.unwrap();
+        let synced = self.process.sync(Default::default()).await.unwrap();
+        self.address = synced.report.values().next().unwrap()[0];
+    }
+
+    async fn set_endpoints(&mut self, service: &str, endpoints: &[SocketAddr]) {
+        let ports = [(String::new(), endpoints.to_vec())].into();
+        self.process.apply(Input::Endpoints(service.to_owned(), ports)).await.unwrap();
+    }
+
+    /// A part with one rule for all requests, to the Service `a/web`, on the first listener.
+    fn route(&self) -> Value {
+        let rule = json!({"matches": [{}], "backends": [{"weight": 1, "target": target("a/web")}]});
+        json!({"rank": [0, "a/web"], "routes": [{"listeners": [self.gateway["listeners"][0]], "hostnames": [""], "rules": [rule]}]})
+    }
+
+    /// Sets [`Proxy::route`], with further fields.
+    async fn serve(&mut self, endpoints: &[SocketAddr], fields: Value) {
+        let mut part = self.route();
+        part.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        self.set_endpoints("a/web", endpoints).await;
+        self.set("ingress-1", part).await;
+    }
+
+    /// The response to one request on a new connection. `lines` are further headers, each with
+    /// CRLF.
+    async fn get(&self, path: &str, lines: &str) -> String {
+        Client::connect(self.address).await.request(&format!("GET {path}"), lines, "").await
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        let id = self.process.id().map(|id| nix::unistd::Pid::from_raw(id.cast_signed()));
+        id.into_iter().for_each(|id| _ = nix::sys::signal::kill(id, nix::sys::signal::Signal::SIGKILL));
+        skep_proxy::stop(self.dir.path()).unwrap();
+    }
+}
+
+#[track_caller]
+fn assert_has(response: &str, parts: &[&str]) {
+    assert!(parts.iter().all(|part| response.contains(part)), "expected {parts:?} in:\n{response}");
+}
