@@ -5,6 +5,7 @@ mod balancing;
 mod churn;
 mod dns;
 mod example;
+mod ingress;
 mod inspect;
 mod node;
 mod pods;
@@ -34,6 +35,7 @@ use crate::shell::{self, say};
 Examples:
   ./x bench pods --out /tmp/pods
   ./x bench dispatch --quick        for its flags, see `skep bench dispatch --help`
+  ./x bench ingress --quick         for its flags, see `./x bench ingress --built -- --help`
   ./x bench scheduler --peer kube-scheduler --sizes 1000:10000        see docs/scheduling.md")]
 pub(crate) struct Args {
     /// The benchmark to run.
@@ -49,13 +51,13 @@ pub(crate) struct Args {
     built: bool,
     /// The upstream binary to compare with, in alternating runs: kube-apiserver for `api`,
     /// kube-scheduler for `scheduler`, kubelet for `node`, an earlier `skep` for `scale`,
-    /// kube-proxy for `balancing`.
+    /// kube-proxy for `balancing`, any proxy that takes LISTEN_ADDR BACKEND_ADDR for `ingress`.
     #[arg(long, value_name = "BINARY")]
     peer: Option<PathBuf>,
     /// The etcd binary: for the peer of `api`, or to replace Debian's in `store`.
     #[arg(long)]
     etcd: Option<PathBuf>,
-    /// Extra arguments for `dispatch`, `scale` and `scheduler`.
+    /// Extra arguments for `dispatch`, `ingress`, `scale` and `scheduler`.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
     rest: Vec<OsString>,
 }
@@ -81,6 +83,8 @@ enum Name {
     Inspect,
     /// DNS lookups of Services, compared with dnsmasq and unbound.
     Dns,
+    /// The ingress proxy, compared with nginx and HAProxy, and the time until a route changes.
+    Ingress,
     /// Pod creation rate of controllers, compared with a client that creates the same pods.
     Workloads,
     /// API server throughput and memory, compared with its own store or with kube-apiserver.
@@ -120,7 +124,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         return dispatch(args, profile);
     }
     ensure!(!matches!(args.name, Name::Api) || args.peer.is_some() == args.etcd.is_some(), "--peer needs --etcd");
-    let has_own_args = matches!(args.name, Name::Scheduler | Name::Scale);
+    let has_own_args = matches!(args.name, Name::Ingress | Name::Scheduler | Name::Scale);
     ensure!(has_own_args || args.rest.is_empty(), "unexpected arguments: {:?}; see ./x bench --help", args.rest);
     let described = args.name.to_possible_value().context("a name without a value")?;
     let question = described.get_help().map(ToString::to_string).unwrap_or_default();
@@ -135,6 +139,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         Name::Sync => sync::run(profile, &mut results)?,
         Name::Inspect => inspect::run(profile, &mut results)?,
         Name::Dns => dns::run(profile, &mut results)?,
+        Name::Ingress => ingress::run(profile, args.peer.as_deref(), &args.rest, &mut results)?,
         Name::Workloads => workloads::run(profile, &mut results)?,
         Name::Node => node::run(profile, args.peer.as_deref(), &mut results)?,
         Name::Scheduler => scheduler::run(profile, args.peer.as_deref(), &args.rest, &mut results)?,
