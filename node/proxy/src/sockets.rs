@@ -21,7 +21,7 @@ use crate::worker::Worker;
 
 const BACKLOG: u32 = 4_096;
 /// How long a client of an ingress proxy may leave a response unread or unacknowledged. Then the
-/// connection is closed.
+/// connection is closed; with HTTP/2, up to a minute later.
 #[doc(alias = "limit")]
 pub(crate) const SEND_TIMEOUT: Duration = Duration::from_secs(120);
 
