@@ -9,7 +9,8 @@ for kernel in ${SKEP_VM_KERNELS:-oldest debian-13 newest}; do
     vm ssh c 'install /dev/stdin /root/netns' <"$SKEP_TESTS"
     vm ssh c 'install /dev/stdin /usr/bin/busybox' </bin/busybox
     for test in $("$SKEP_TESTS" --list --format terse | sed -n 's/: test$//p' | grep -E "${SKEP_VM_TESTS:-.}"); do
-        if said=$(on c "timeout 900 /root/netns --exact $test" 2>&1); then
+        # In a mount namespace, systemd does not follow each network namespace that a test creates.
+        if said=$(on c "SKEP_PROGRAM_POOL=/sys/fs/bpf/pool timeout 900 unshare --mount /root/netns --exact $test" 2>&1); then
             step "ok $test"
         else
             step "FAILED $test: $said"

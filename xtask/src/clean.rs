@@ -25,5 +25,5 @@ pub(crate) fn run() -> Result<()> {
         fleet::remove(&name, &build::skep(Profile::Dev))?;
         remove(&name, &build::skep(Profile::Dev))?;
     }
-    Ok(())
+    crate::test::remove_program_pool()
 }

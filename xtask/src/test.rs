@@ -3,7 +3,7 @@
 mod needs;
 
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, ErrorKind};
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
@@ -21,6 +21,8 @@ use crate::{cluster, kubectl, paths, tools};
 const NEXTEST: &str = "0.9.132";
 /// The cluster that the end-to-end tests of a full run share.
 const SHARED: &str = "e2e-shared";
+/// Where the datapath's tests of a full run pass on their loaded programs (ADR 327).
+const PROGRAM_POOL: &str = "/sys/fs/bpf/skep-test-pool";
 /// How long a child process may take to exit after a signal.
 const GRACE: Duration = Duration::from_secs(20);
 
@@ -73,7 +75,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let (passed, mut summary, shared) = match artifacts.filter(|_| shares) {
         Some(artifacts) => {
             let shared = Shared::start(&artifacts)?;
-            let (passed, summary) = execute(nextest.env("SKEP_SHARED_CLUSTER", SHARED))?;
+            nextest.env("SKEP_SHARED_CLUSTER", SHARED).env("SKEP_PROGRAM_POOL", PROGRAM_POOL);
+            let (passed, summary) = execute(&mut nextest)?;
             (passed, summary, shared.finish())
         }
         None => execute(&mut nextest).map(|(passed, summary)| (passed, summary, Ok(())))?,
@@ -167,11 +170,21 @@ fn finish_lint(mut lint: Process, log: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The shared cluster. Dropping it removes the cluster and its state.
+/// Unloads the programs that tests have left for each other.
+pub(crate) fn remove_program_pool() -> Result<()> {
+    match fs::remove_dir_all(PROGRAM_POOL) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| format!("remove {PROGRAM_POOL}")),
+    }
+}
+
+/// The shared cluster. Dropping it removes the cluster, its state and the pool of programs.
 struct Shared(Option<Cluster>);
 
 impl Shared {
     fn start(artifacts: &Artifacts) -> Result<Shared> {
+        // A run that was killed may have left the programs of another build.
+        remove_program_pool()?;
         let mut shared = Shared(None);
         let start = || Cluster::start(SHARED, artifacts, ([127, 0, 0, 1], 0).into());
         shared.0 = Some(step("start the shared cluster", start)?);
@@ -197,7 +210,7 @@ impl Shared {
 impl Drop for Shared {
     fn drop(&mut self) {
         self.0 = None;
-        if let Err(error) = testkit::remove(SHARED, &build::skep(Profile::Dev)) {
+        if let Err(error) = testkit::remove(SHARED, &build::skep(Profile::Dev)).and(remove_program_pool()) {
             say(&format!("failed to remove the shared cluster; run ./x clean: {error:#}"));
         }
     }

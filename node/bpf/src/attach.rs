@@ -280,7 +280,7 @@ fn replace(path: &Path, program: BorrowedFd<'_>, target: &Target) -> Result<bool
 
 /// As [`unpin`], but detaches the program at once. The kernel closes links some time after their
 /// last pin is gone.
-fn detach(path: &Path) -> Result<(), Error> {
+pub(crate) fn detach(path: &Path) -> Result<(), Error> {
     let what = || format!("detach {}", path.display());
     if let Some(link) = sys::open_pin(path).context(what)? {
         sys::link_detach(link.as_fd()).context(what)?;

@@ -95,13 +95,17 @@ impl Datapath {
     /// # Errors
     /// The host lacks a feature, which the error names, or another daemon serves the node.
     pub fn open(options: &Options) -> Result<Self, Error> {
+        Self::start(options, |pins| Programs::load(pins, &options.sizes))
+    }
+
+    pub(crate) fn start(options: &Options, load: impl FnOnce(&Pins) -> Result<Programs, Error>) -> Result<Self, Error> {
         probe::probe_host(&options.cgroup)?;
         let pins = Pins::new(&options.pin_dir);
         let lock = pins.ensure()?;
         let views = [TableSet::Services, TableSet::Remotes, TableSet::Policy];
         let migration =
             Migration::begin(&pins, &options.sizes, if options.foreign_pods { &views[..1] } else { &views })?;
-        let programs = Programs::load(&pins, &options.sizes)?;
+        let programs = load(&pins)?;
         let inspector = Inspector::open(&options.pin_dir)?;
         let attach_points = AttachPoints {
             cgroup: options.cgroup.clone(),

@@ -40,6 +40,7 @@ mod netlink;
 mod options;
 mod pin;
 mod policy;
+mod pool;
 mod probe;
 mod reconnect;
 mod remote;

@@ -1,11 +1,13 @@
 //! Loads the embedded objects into the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Read as _;
+use std::io::{self, Read as _};
 use std::os::fd::{AsFd as _, OwnedFd};
+use std::path::Path;
+use std::sync::{LazyLock, Mutex, PoisonError};
 
 use aya::programs::{Program, ProgramError};
-use aya::{Ebpf, EbpfLoader};
+use aya::{Ebpf, EbpfError, EbpfLoader};
 use flate2::bufread::DeflateDecoder;
 use skep_abi::{MAPS, MapKind};
 
@@ -87,6 +89,21 @@ impl Programs {
         Ok(Self { by_name: load_all(&chosen, pins, sizes)? })
     }
 
+    /// Pins the programs in a new directory.
+    pub(crate) fn pin(&self, dir: &Path) -> io::Result<()> {
+        std::fs::create_dir_all(dir)?;
+        self.by_name.iter().try_for_each(|(name, fd)| sys::pin(fd.as_fd(), &dir.join(name)))
+    }
+
+    /// Opens the programs that [`Programs::pin`] has pinned.
+    pub(crate) fn from_pins(dir: &Path) -> Result<Self, Error> {
+        let open = |&name: &&'static str| {
+            let fd = sys::open_pin(&dir.join(name)).and_then(|fd| fd.ok_or(io::ErrorKind::NotFound.into()));
+            Ok((name, fd.context(|| format!("open program {name} in {}", dir.display()))?))
+        };
+        Ok(Self { by_name: OBJECTS.iter().flat_map(|(.., names)| *names).map(open).collect::<Result<_, Error>>()? })
+    }
+
     /// Ids of the programs in the kernel.
     pub(crate) fn ids(&self) -> Result<BTreeSet<u32>, Error> {
         let id = |(name, fd): (&&str, &OwnedFd)| {
@@ -110,7 +127,7 @@ fn load_object(
     let mut elf = Vec::new();
     DeflateDecoder::new(bytes).read_to_end(&mut elf).context(|| format!("decompress object {object}"))?;
     let mut ebpf =
-        loader(pins, sizes).load(&elf).map_err(|source| Error::Object { object, source: Box::new(source) })?;
+        open_object(&elf, pins, sizes).map_err(|source| Error::Object { object, source: Box::new(source) })?;
     let load = |&program: &&'static str| {
         let fd = load_program(&mut ebpf, program);
         Ok((program, fd.map_err(|source| Error::Program { program, source: Box::new(source) })?))
@@ -137,10 +154,16 @@ fn load_all(objects: &[&'static Object], pins: &Pins, sizes: &Sizes) -> Result<B
     Ok(by_name)
 }
 
-fn loader<'a>(pins: &Pins, sizes: &Sizes) -> EbpfLoader<'a> {
-    let mut loader = EbpfLoader::new();
-    // The programs do not use the kernel's BTF, which takes megabytes.
-    loader.btf(None);
+/// Parses an object and binds it to the pinned maps.
+fn open_object(elf: &[u8], pins: &Pins, sizes: &Sizes) -> Result<Ebpf, EbpfError> {
+    /// Each new loader parses the kernel's BTF (aya 0.14), which takes longer than parsing our
+    /// objects. They do not use it.
+    static LOADER: LazyLock<Mutex<EbpfLoader<'static>>> = LazyLock::new(|| {
+        let mut loader = EbpfLoader::new();
+        loader.btf(None);
+        Mutex::new(loader)
+    });
+    let mut loader = LOADER.lock().unwrap_or_else(PoisonError::into_inner);
     for spec in &MAPS {
         loader.map_pin_path(spec.name, pins.map(spec));
         // Socket storage has no size. The size of arrays that programs index is part of their
@@ -149,7 +172,7 @@ fn loader<'a>(pins: &Pins, sizes: &Sizes) -> EbpfLoader<'a> {
             loader.map_max_entries(spec.name, sizes.of(spec));
         }
     }
-    loader
+    loader.load(elf)
 }
 
 fn load_program(ebpf: &mut Ebpf, name: &str) -> Result<OwnedFd, ProgramError> {

@@ -38,7 +38,7 @@ pub struct Options {
 }
 
 /// Sizes of the maps that grow with the cluster, in entries.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
     /// Services.
     pub services: u32,

@@ -11,7 +11,7 @@ use skep_abi::MapSpec;
 
 use crate::error::Context as _;
 use crate::probe::is_bpffs;
-use crate::{Error, sys};
+use crate::{Error, attach, sys};
 
 const BPFFS: &str = "/sys/fs/bpf";
 /// Parent directory of all nodes' pins.
@@ -23,7 +23,7 @@ pub fn pin_dir(node: &str) -> PathBuf {
 }
 
 /// Subdirectories: current maps, and maps of another layout that programs still use.
-const MAPS: &str = "maps";
+pub(crate) const MAPS: &str = "maps";
 const FORMER: &str = "former";
 /// Subdirectory for the maps of test runs, while their programs are being loaded.
 pub(crate) const TRIALS: &str = "trials";
@@ -190,7 +190,9 @@ pub fn detach_all(pin_dir: &Path) -> Result<(), Error> {
     let file = File::open(pin_dir).context(|| format!("open {}", pin_dir.display()))?;
     let _lock = Flock::lock(file, FlockArg::LockExclusiveNonblock)
         .map_err(|(_, _)| Error::Busy { path: pin_dir.to_owned() })?;
-    // Links are removed first, so that no program runs without its maps.
+    let pins = Pins::new(pin_dir);
+    // A daemon that was killed at its start may have no such directory.
+    pins.links().unwrap_or_default().iter().try_for_each(|name| attach::detach(&pins.link(name)))?;
     for sub in ["links", MAPS, FORMER, TRIALS] {
         remove_dir(&pin_dir.join(sub))?;
     }

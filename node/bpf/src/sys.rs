@@ -7,12 +7,13 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use skep_abi::MapSpec;
+use skep_abi::{F_MMAPABLE, MapSpec};
 
 const MAP_CREATE: i32 = 0;
 const MAP_LOOKUP_ELEM: i32 = 1;
 const MAP_UPDATE_ELEM: i32 = 2;
 const MAP_DELETE_ELEM: i32 = 3;
+const MAP_GET_NEXT_KEY: i32 = 4;
 const OBJ_PIN: i32 = 6;
 const OBJ_GET: i32 = 7;
 const PROG_TEST_RUN: i32 = 10;
@@ -268,6 +269,39 @@ pub(crate) fn update_batch<K, V>(map: BorrowedFd<'_>, keys: &[K], values: &[V]) 
 /// Deletes elements, which must exist.
 pub(crate) fn delete_batch<K>(map: BorrowedFd<'_>, keys: &[K]) -> io::Result<()> {
     batch(MAP_DELETE_BATCH, map, keys, 0)
+}
+
+/// Deletes all elements of a hash or trie that nothing else changes.
+pub(crate) fn delete_all(map: BorrowedFd<'_>) -> io::Result<()> {
+    let (size, mut keys) = (info::<MapInfo>(map)?.key_size as usize, Vec::<Vec<u8>>::new());
+    let call = |command, key, value| bpf(command, &mut Element { map_fd: raw(map), pad: 0, key, value, flags: 0 });
+    loop {
+        let (last, mut next) = (keys.last().map_or(0, |key| key.as_ptr() as u64), vec![0; size]);
+        if !absent_is_false(call(MAP_GET_NEXT_KEY, last, next.as_mut_ptr() as u64))? {
+            return keys.iter().try_for_each(|key| call(MAP_DELETE_ELEM, key.as_ptr() as u64, 0).map(drop));
+        }
+        keys.push(next);
+    }
+}
+
+/// Zeroes an array. `copies` is the number of possible CPUs for a per-CPU array, and otherwise 1.
+pub(crate) fn zero_all(map: BorrowedFd<'_>, copies: usize) -> io::Result<()> {
+    let info: MapInfo = info(map)?;
+    let bytes = info.max_entries as usize * info.value_size.next_multiple_of(8) as usize * copies;
+    if info.flags & F_MMAPABLE != 0 {
+        // SAFETY: the kernel checks the length of this new mapping, which nothing else uses.
+        unsafe {
+            let at = libc::mmap(std::ptr::null_mut(), bytes, libc::PROT_WRITE, libc::MAP_SHARED, map.as_raw_fd(), 0);
+            if at == libc::MAP_FAILED {
+                return Err(io::Error::last_os_error());
+            }
+            at.cast::<u8>().write_bytes(0, bytes);
+            libc::munmap(at, bytes);
+        }
+        return Ok(());
+    }
+    let (keys, values) = ((0..info.max_entries).collect::<Vec<_>>(), vec![0u8; bytes]);
+    batch(MAP_UPDATE_BATCH, map, &keys, values.as_ptr() as u64)
 }
 
 fn batch<K>(command: i32, map: BorrowedFd<'_>, keys: &[K], values: u64) -> io::Result<()> {

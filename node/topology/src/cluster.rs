@@ -16,7 +16,7 @@ use skep_guard::{Cgroup, Netns};
 use skep_netmodel::{NodeSpec, RoutingMode, plan_routing};
 use tokio::runtime::Runtime;
 
-use crate::host::{Home, ONE_AT_A_TIME, Pins, unique_tag, write_sysctl};
+use crate::host::{Home, ONE_AT_A_TIME, Pins, open_datapath, unique_tag, write_sysctl};
 use crate::server::{POD_PORT, Server};
 
 /// IPv4 address of the host outside.
@@ -246,7 +246,7 @@ impl Member {
             runtime.block_on(ensure_overlay(Some(&netns.path()), LINK, TUNNEL_PORT, overhead))?;
             options.overlay = Some(OVERLAY.to_owned());
         }
-        let datapath = netns.enter(|| Datapath::open(&options))??;
+        let datapath = open_datapath(&netns, &options)?;
         let uplinks = runtime.block_on(Uplinks::watch(Some(&netns.path()), vec![LINK.to_owned()]))?;
         let links = uplinks.subscribe().borrow().clone();
         serve_links(&datapath, &netns, &links)?;

@@ -6,11 +6,23 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result};
-use skep_bpf::detach_all;
+use skep_bpf::{Datapath, Options, detach_all};
 use skep_guard::{Cgroup, Netns, cgroup2_root};
 
 /// The lock of topologies that must be alone in the process, which is in one cgroup at a time.
 pub static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+
+/// Starts a datapath in a namespace. If `SKEP_PROGRAM_POOL` names a directory, a new one takes its
+/// programs [from there](Datapath::open_pooled).
+///
+/// # Errors
+/// The namespace cannot be entered, or the datapath returns an error.
+pub fn open_datapath(netns: &Netns, options: &Options) -> Result<Datapath> {
+    Ok(netns.enter(|| match std::env::var_os("SKEP_PROGRAM_POOL") {
+        Some(pool) => Datapath::open_pooled(options, pool.as_ref()),
+        None => Datapath::open(options),
+    })??)
+}
 
 /// Pins that are removed on drop.
 pub struct Pins(pub PathBuf);

@@ -21,7 +21,7 @@ mod server;
 mod stale;
 
 pub use cluster::{Cluster, LINK, Member, MemberPod, OUTSIDE, OUTSIDE_V6, Setup, inside, moved};
-pub use host::{Home, ONE_AT_A_TIME, Pins, unique_tag, write_sysctl};
+pub use host::{Home, ONE_AT_A_TIME, Pins, open_datapath, unique_tag, write_sysctl};
 pub use offload::{Offload, set_offload};
 pub use plain::Plain;
 pub use server::{POD_PORT, Server};

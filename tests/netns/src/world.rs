@@ -10,7 +10,7 @@ use anyhow::Result;
 use skep_abi::Metric;
 use skep_bpf::{Datapath, EndpointSpec, LinkSpec, Options};
 use skep_testkit::{Cgroup, Netns};
-use skep_topology::{Home, ONE_AT_A_TIME, POD_PORT, Pins, Server, unique_tag, write_sysctl};
+use skep_topology::{Home, ONE_AT_A_TIME, POD_PORT, Pins, Server, open_datapath, unique_tag, write_sysctl};
 
 use crate::client::{REPLY_TIMEOUT, split};
 
@@ -119,8 +119,7 @@ impl World {
     /// # Errors
     /// The datapath returns an error.
     pub fn open(&mut self) -> Result<()> {
-        let options = self.options();
-        let datapath = self.node.enter(|| Datapath::open(&options))??;
+        let datapath = open_datapath(&self.node, &self.options())?;
         datapath.set_node_addresses(&[NODE.into()])?;
         let serve = || -> Result<()> {
             let ifindex = nix::net::if_::if_nametoindex("uplink")?;

@@ -32,6 +32,7 @@ mod north_south;
 mod per_packet;
 mod pods;
 mod policy;
+mod pool;
 mod port_owners;
 mod programs;
 mod refusals;

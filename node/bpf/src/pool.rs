@@ -1,0 +1,98 @@
+//! Loaded programs that tests pass on to each other, because the verifier takes most of a test's
+//! time (ADR 327).
+//!
+//! A program keeps the maps that it was loaded with. A pool is a directory in a bpffs, with a
+//! subdirectory for each such set: `maps/NAME` and `programs/NAME`. A node's map pins are hard
+//! links to those of its set, so a set is free when its pins have no other link.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use nix::fcntl::{Flock, FlockArg};
+use skep_abi::{MAPS, MapKind, MapSpec};
+
+use crate::error::Context as _;
+use crate::events::open_ring;
+use crate::load::Programs;
+use crate::pin::Pins;
+use crate::{Datapath, Error, Options, Sizes, sys};
+
+const PROGRAMS: &str = "programs";
+
+impl Datapath {
+    /// As [`Datapath::open`], with programs and emptied maps from `pool` if it has a free set.
+    /// Otherwise, the new ones are added to it. They are free again after [`crate::detach_all`].
+    ///
+    /// A node that already has pins, or maps of other sizes, does not use the pool. `pool` must be
+    /// in the same bpffs as the pins, and only one build may use it. The caller removes it.
+    ///
+    /// # Errors
+    /// As for [`Datapath::open`], or the pool cannot be read or written.
+    pub fn open_pooled(options: &Options, pool: &Path) -> Result<Self, Error> {
+        if options.pin_dir.exists() || options.sizes != Sizes::default() {
+            return Self::open(options);
+        }
+        let pins = Pins::new(&options.pin_dir);
+        drop(pins.ensure()?);
+        if let Some(set) = take(pool, &pins).context(|| format!("take programs from {}", pool.display()))? {
+            MAPS.iter().try_for_each(|spec| clear(&pins, spec))?;
+            return Self::start(options, |_| Programs::from_pins(&set.dir().join(PROGRAMS)));
+        }
+        let datapath = Self::open(options)?;
+        add(pool, &pins, &datapath.state().programs).context(|| format!("add programs to {}", pool.display()))?;
+        Ok(datapath)
+    }
+}
+
+fn take(pool: &Path, node: &Pins) -> io::Result<Option<Pins>> {
+    let _lock = lock(pool)?;
+    for entry in fs::read_dir(pool)? {
+        let set = Pins::new(&entry?.path());
+        if MAPS.iter().all(|spec| set.map(spec).metadata().is_ok_and(|pin| pin.nlink() == 1)) {
+            link_maps(&set, node)?;
+            return Ok(Some(set));
+        }
+    }
+    Ok(None)
+}
+
+/// Links the maps last, so that an incomplete set is never free.
+fn add(pool: &Path, node: &Pins, programs: &Programs) -> io::Result<()> {
+    let _lock = lock(pool)?;
+    let set = Pins::new(&pool.join(fs::read_dir(pool)?.count().to_string()));
+    programs.pin(&set.dir().join(PROGRAMS))?;
+    link_maps(node, &set)
+}
+
+fn lock(pool: &Path) -> io::Result<Flock<File>> {
+    fs::create_dir_all(pool)?;
+    Flock::lock(File::open(pool)?, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
+}
+
+fn link_maps(from: &Pins, to: &Pins) -> io::Result<()> {
+    fs::create_dir_all(to.dir().join(crate::pin::MAPS))?;
+    MAPS.iter().try_for_each(|spec| fs::hard_link(from.map(spec), to.map(spec)))
+}
+
+/// Gives a map the content of a new one.
+fn clear(pins: &Pins, spec: &MapSpec) -> Result<(), Error> {
+    let map = pins.require_map(spec)?;
+    let cleared = match spec.kind {
+        MapKind::Hash | MapKind::PerCpuHash | MapKind::LruHash | MapKind::LpmTrie => sys::delete_all(map.as_fd()),
+        MapKind::Array => sys::zero_all(map.as_fd(), 1),
+        MapKind::PerCpuArray => {
+            aya::util::nr_cpus().map_err(|(_, error)| error).and_then(|cpus| sys::zero_all(map.as_fd(), cpus))
+        }
+        MapKind::RingBuf => {
+            let mut ring = open_ring(pins, spec)?;
+            while ring.next().is_some() {}
+            Ok(())
+        }
+        // Its entries go with their sockets.
+        MapKind::SkStorage => Ok(()),
+    };
+    cleared.context(|| format!("clear map {}", spec.name))
+}
