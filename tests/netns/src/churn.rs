@@ -108,6 +108,9 @@ impl Churn {
                 let traffic = &traffic;
                 scope.spawn(move || traffic.call(caller));
             }
+            // On one CPU, the changes would otherwise get a sixth of it.
+            // SAFETY: the call takes no pointer. On Linux, it changes only this thread.
+            unsafe { libc::nice(-10) };
             let outcome = self.change(&mut daemon, &mut objects, &traffic, &mut churned.changes);
             traffic.done.store(true, Ordering::Relaxed);
             outcome

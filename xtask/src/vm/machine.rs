@@ -61,11 +61,13 @@ impl Machine {
             Arch::Arm64 => ("virt", "neoverse-n1", "ttyAMA0"),
         };
         let mut qemu = netns.command(&format!("qemu-system-{}", arch.machine()))?;
-        qemu.args(if arch == Arch::NATIVE && has_kvm() {
-            ["-accel", "kvm", "-cpu", "host", "-smp", "2"]
+        let (accelerator, cpu, cpus, options) = if arch == Arch::NATIVE && has_kvm() {
+            ("kvm", "host", "2", "")
         } else {
-            ["-accel", "tcg", "-cpu", cpu, "-smp", "1"]
-        });
+            // With random addresses, QEMU translates a program again each time it starts.
+            ("tcg", cpu, "1", "mitigations=off norandmaps")
+        };
+        qemu.args(["-accel", accelerator, "-cpu", cpu, "-smp", cpus]);
         qemu.args(["-machine", board, "-m", "1536", "-nodefaults", "-display", "none"]);
         qemu.args(["-daemonize", "-device", "virtio-rng-pci"]);
         qemu.arg("-pidfile")
@@ -75,7 +77,7 @@ impl Machine {
         let kernel = image.join(self::name(&kernel));
         qemu.arg("-kernel").arg(kernel.with_extension("vmlinuz")).arg("-initrd").arg(kernel.with_extension("initrd"));
         qemu.arg("-append").arg(format!(
-            "root=LABEL=root rootflags=prjquota rw console={console} quiet net.ifnames=0 mitigations=off systemd.hostname={name}"
+            "root=LABEL=root rootflags=prjquota rw console={console} quiet net.ifnames=0 {options} systemd.hostname={name}"
         ));
         qemu.arg("-drive").arg(format!("if=virtio,format=raw,file={}", self.file("disk").display()));
         qemu.arg("-drive").arg(format!("if=virtio,format=raw,readonly=on,file={}", run_dir().join("files").display()));
