@@ -93,17 +93,22 @@ pub fn free_ports<const N: usize>() -> Result<[u16; N]> {
     Ok(ports)
 }
 
-/// Checks `condition` every 20 ms until it is true.
+/// Checks `condition` every 20 ms until it is true. In a long wait, a slow check such as kubectl is
+/// followed by a pause of up to a second, so that it does not keep a CPU busy.
 ///
 /// # Errors
 /// An error of the condition, or a timeout after `bound`, which names `what`.
 pub fn wait_until(what: &str, bound: Duration, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
-    let deadline = Instant::now() + bound;
-    while !condition()? {
-        if Instant::now() > deadline {
+    let start = Instant::now();
+    loop {
+        let check = Instant::now();
+        if condition()? {
+            return Ok(());
+        }
+        if start.elapsed() > bound {
             bail!("timed out after {} s waiting for {what}", bound.as_secs());
         }
-        std::thread::sleep(Duration::from_millis(20));
+        let pause = check.elapsed().saturating_mul(3).min(start.elapsed().checked_div(4).unwrap_or_default());
+        std::thread::sleep(pause.clamp(Duration::from_millis(20), Duration::from_secs(1)));
     }
-    Ok(())
 }

@@ -42,6 +42,15 @@ pub struct Artifacts {
     pub images: Vec<PathBuf>,
 }
 
+impl Artifacts {
+    pub(crate) fn kubectl_command(&self, kubeconfig: &Path, args: &[&str]) -> Command {
+        let mut command = Command::new(&self.kubectl);
+        // Collecting garbage takes a fifth of a short run's CPU time.
+        command.args(args).env("KUBECONFIG", kubeconfig).envs([("GOGC", "off"), ("GOMEMLIMIT", "256MiB")]);
+        command
+    }
+}
+
 /// A running cluster. Dropping it stops the cluster.
 pub struct Cluster {
     pub(crate) name: String,
@@ -221,9 +230,7 @@ impl Cluster {
     /// A kubectl command with `args` for this cluster.
     #[must_use]
     pub fn kubectl_command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(&self.artifacts.kubectl);
-        command.args(args).env("KUBECONFIG", &self.kubeconfig);
-        command
+        self.artifacts.kubectl_command(&self.kubeconfig, args)
     }
 
     /// Runs `skep net …` for this node.

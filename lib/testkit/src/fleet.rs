@@ -160,9 +160,7 @@ impl Fleet {
     /// A kubectl command with `args` for this cluster.
     #[must_use]
     pub fn kubectl_command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(&self.artifacts.kubectl);
-        command.args(args).env("KUBECONFIG", kubeconfig(&self.record.name));
-        command
+        self.artifacts.kubectl_command(&kubeconfig(&self.record.name), args)
     }
 
     /// Runs skep with `args` for this cluster.

@@ -6,7 +6,7 @@ mod lines;
 
 use std::io::Write as _;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use skep_testkit::cluster::{Artifacts, Cluster, remove};
@@ -17,17 +17,9 @@ pub use lines::Lines;
 
 /// Timeout for anything that a test waits for.
 pub const WITHIN: Duration = Duration::from_secs(60);
-/// The longest pause between two checks of a condition.
-const PAUSE_MAX: Duration = Duration::from_millis(400);
 
-/// Waits until a condition is true. The pauses grow, because most conditions run kubectl, and would
-/// otherwise keep a CPU busy for the whole wait.
 fn poll(what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
-    let start = Instant::now();
-    wait_until(what, WITHIN, || {
-        std::thread::sleep(start.elapsed().checked_div(4).unwrap_or_default().min(PAUSE_MAX));
-        Ok(holds())
-    })
+    wait_until(what, WITHIN, || Ok(holds()))
 }
 
 /// A cluster for one test, which is removed when the test ends.
