@@ -8,6 +8,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, Result};
 use skep_cni::{HOST_PREFIX, OVERLAY};
+use skep_httproute::PROXY_PORTS;
 use skep_noded::{Encryption, RoutingMode, TUNNEL_PORT, wireguard_ports};
 
 use super::plan::{Consent, Plan};
@@ -38,13 +39,36 @@ enum Verb {
 /// The traffic that a machine must accept.
 #[derive(Default)]
 struct Needs {
-    /// Ports with their protocol. TCP is open to any source. UDP is only open on `uplink`, because
-    /// the tunnel is not authenticated.
-    ports: Vec<(u16, &'static str)>,
+    /// TCP is open to any source. UDP is only open on `uplink`, because the tunnel is not
+    /// authenticated.
+    ports: Vec<Ports>,
     /// The interfaces that pods' packets arrive on. A trailing `+` matches any suffix.
     interfaces: Vec<String>,
     /// The interface that leads to the other machines.
     uplink: String,
+}
+
+/// A range of ports of one protocol.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Ports {
+    first: u16,
+    last: u16,
+    protocol: &'static str,
+}
+
+impl Ports {
+    const fn tcp(port: u16) -> Self {
+        Self { first: port, last: port, protocol: "tcp" }
+    }
+
+    const fn udp(port: u16) -> Self {
+        Self { first: port, last: port, protocol: "udp" }
+    }
+
+    /// A single port, or the first and the last with a firewall's separator.
+    fn numbers(self, separator: char) -> String {
+        if self.first == self.last { self.first.to_string() } else { format!("{}{separator}{}", self.first, self.last) }
+    }
 }
 
 /// A command line that changes a firewall, and the one that undoes it. Words contain no spaces.
@@ -127,17 +151,20 @@ impl Needs {
         if let Some(server) = &machine.server {
             let peer = server.options.peer.filter(|_| server.has_own_store());
             let addresses = [server.listen, server.options.advertise].into_iter().chain(peer);
-            needs.ports.extend(addresses.filter(|one| !one.ip().is_loopback()).map(|one| (one.port(), "tcp")));
+            needs.ports.extend(addresses.filter(|one| !one.ip().is_loopback()).map(|one| Ports::tcp(one.port())));
         }
         if let Some(node) = &machine.node {
-            needs.ports.push((node.options.kubelet_port, "tcp"));
+            needs.ports.push(Ports::tcp(node.options.kubelet_port));
+            // Any node may be chosen to run the ingress proxy, and its clients keep their
+            // addresses.
+            needs.ports.push(Ports { last: *PROXY_PORTS.end(), ..Ports::tcp(*PROXY_PORTS.start()) });
             needs.interfaces.push(format!("{HOST_PREFIX}+"));
             if node.options.routing == RoutingMode::Vxlan && node.options.encryption != Encryption::Required {
-                needs.ports.push((TUNNEL_PORT, "udp"));
+                needs.ports.push(Ports::udp(TUNNEL_PORT));
             }
             needs.interfaces.extend(node.options.network().has_tunnel().then(|| OVERLAY.to_owned()));
             if node.options.encryption != Encryption::None {
-                needs.ports.extend(wireguard_ports().map(|port| (port, "udp")));
+                needs.ports.extend(wireguard_ports().map(Ports::udp));
                 needs.interfaces.push("skep-wg+".to_owned());
             }
             needs.uplink = node.options.links.first().cloned().unwrap_or_default();
@@ -162,10 +189,11 @@ fn observe_ufw(needs: &Needs) -> Result<Vec<Change>> {
 
 /// A rule of the operator's for a port or an interface stands, whatever it allows.
 fn ufw_changes(needs: &Needs, added: &str) -> Vec<Change> {
-    let ports = needs.ports.iter().map(|&(port, protocol)| match protocol {
-        "udp" => (port.to_string(), "ufw", format!("allow in on {} to any port {port} proto udp", needs.uplink)),
-        _ => (port.to_string(), "ufw", format!("allow {port}/{protocol}")),
-    });
+    let ports =
+        needs.ports.iter().map(|ports| (ports.numbers(':'), ports.protocol)).map(|(port, protocol)| match protocol {
+            "udp" => (port.clone(), "ufw", format!("allow in on {} to any port {port} proto udp", needs.uplink)),
+            _ => (port.clone(), "ufw", format!("allow {port}/{protocol}")),
+        });
     let from_pods = |name: &String| ["ufw", "ufw route"].map(|ufw| (name.clone(), ufw, format!("allow in on {name}")));
     let is_decided = |(subject, ufw, rule): &(String, &str, String)| {
         added.lines().any(|line| match line.strip_suffix(" comment 'skep'") {
@@ -186,7 +214,8 @@ fn observe_firewalld(needs: &Needs) -> Result<Vec<Change>> {
     }
     let of_uplink = execute(&format!("firewall-cmd --get-zone-of-interface={}", needs.uplink));
     let zone = of_uplink.or_else(|_| execute("firewall-cmd --get-default-zone"))?;
-    let ports: Vec<String> = needs.ports.iter().map(|(port, protocol)| format!("{port}/{protocol}")).collect();
+    let ports: Vec<String> =
+        needs.ports.iter().map(|ports| format!("{}/{}", ports.numbers('-'), ports.protocol)).collect();
     let mut changes = Vec::new();
     for (zone, noun, wanted) in [(zone.trim(), "port", &ports), ("trusted", "interface", &needs.interfaces)] {
         for command in ["firewall-cmd --permanent", "firewall-cmd"].map(|command| format!("{command} --zone={zone}")) {
@@ -221,8 +250,8 @@ mod tests {
 
     #[test]
     fn rules_that_ufw_has_are_neither_added_nor_undone() {
-        let needs =
-            Needs { ports: vec![(6443, "tcp"), (8472, "udp")], interfaces: vec!["skp+".into()], uplink: "wg0".into() };
+        let ports = vec![Ports::tcp(6443), Ports::udp(8472), Ports { last: 10_999, ..Ports::tcp(10_500) }];
+        let needs = Needs { ports, interfaces: vec!["skp+".into()], uplink: "wg0".into() };
         let added = "Added user rules (see 'ufw status' for running firewall):\nufw limit 6443/tcp\n\
                      ufw allow in on skp+ comment 'skep'\nufw allow 18472/udp\n";
         let change = |apply: &str, undo: &str| Change { apply: apply.into(), undo: undo.into() };
@@ -233,6 +262,7 @@ mod tests {
                     "ufw allow in on wg0 to any port 8472 proto udp comment skep",
                     "ufw delete allow in on wg0 to any port 8472 proto udp"
                 ),
+                change("ufw allow 10500:10999/tcp comment skep", "ufw delete allow 10500:10999/tcp"),
                 change("ufw route allow in on skp+ comment skep", "ufw route delete allow in on skp+"),
             ]
         );

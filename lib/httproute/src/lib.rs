@@ -33,7 +33,7 @@ pub use matched::{CanaryChoice, Matched, cookie};
 pub use matcher::{Match, ValueMatch};
 pub use part::{
     Backend, BackendTls, Certificate, ClientValidation, Frontend, Listener, Mirror, Mode, NAMESPACE, PART_KEY,
-    PROXY_ANNOTATION, Part, REPORT_ANNOTATION, Report, Route, Rule, Socket, Target,
+    PROXY_ANNOTATION, PROXY_PORTS, Part, REPORT_ANNOTATION, Report, Route, Rule, Socket, Target,
 };
 pub use path::normalize;
 pub use table::{Open, Table};

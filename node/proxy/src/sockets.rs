@@ -1,6 +1,6 @@
 //! The listening sockets: one for each port of a Gateway and address of the node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::fd::AsFd as _;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use rustix::net::sockopt;
-use skep_httproute::{Report, Socket};
+use skep_httproute::{PROXY_PORTS, Report, Socket};
 use tokio::net::TcpSocket;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -30,6 +30,9 @@ pub(crate) struct Sockets {
     /// Empty after [`Sockets::close`].
     addresses: Vec<IpAddr>,
     open: BTreeMap<(Socket, IpAddr), Open>,
+    /// Counts the ports that were tried. They are used in turn, because Services lead to the port
+    /// of a deleted Gateway for a moment longer.
+    turn: usize,
 }
 
 /// What the connections of a listening socket share in one worker.
@@ -65,7 +68,7 @@ impl Drop for Open {
 
 impl Sockets {
     pub(crate) fn new(proxy: &'static Proxy, addresses: Vec<IpAddr>) -> Self {
-        Self { proxy, addresses, open: BTreeMap::new() }
+        Self { proxy, addresses, open: BTreeMap::new(), turn: std::process::id() as usize }
     }
 
     /// Opens and closes sockets as the table says. Returns whether all are open.
@@ -82,7 +85,8 @@ impl Sockets {
                 continue;
             }
             let held = former.get(&socket.to_string()).into_iter().flatten().find(|held| held.ip() == ip);
-            let tcp = adopted.remove(&key).or_else(|| listen(*held?).ok()).map_or_else(|| listen((ip, 0).into()), Ok);
+            let tcp = adopted.remove(&key).or_else(|| listen(*held?).ok());
+            let tcp = tcp.map_or_else(|| listen_anew(ip, &mut self.turn, former), Ok);
             match tcp.and_then(|tcp| Open::new(self.proxy, socket, tcp)) {
                 Ok(open) => drop(self.open.insert(key, open)),
                 Err(error) => tracing::warn!(%socket, %ip, %error, "failed to listen for a Gateway; retrying"),
@@ -130,9 +134,41 @@ impl Open {
     }
 }
 
+/// Listens on the next free port that `former` does not have for another socket.
+fn listen_anew(ip: IpAddr, turn: &mut usize, former: &Report) -> io::Result<TcpListener> {
+    let held: HashSet<&SocketAddr> = former.values().flatten().collect();
+    let ports = PROXY_PORTS.cycle().skip(*turn % PROXY_PORTS.len()).take(PROXY_PORTS.len());
+    let addresses = ports.inspect(|_| *turn += 1).map(|port| SocketAddr::new(ip, port));
+    for address in addresses.filter(|address| !held.contains(address)) {
+        match listen(address) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+            result => return result,
+        }
+    }
+    tracing::warn!(%ip, ports = ?PROXY_PORTS, "all proxy ports are in use; a host firewall may block the next Gateway");
+    listen((ip, 0).into())
+}
+
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)?.into_std()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn ports_are_used_in_turn_and_then_ephemeral_ones() {
+        let (ip, mut turn) = (IpAddr::from([127, 0, 105, 1]), 497);
+        let former = Report::from([("another".to_owned(), vec![(ip, 10_998).into()])]);
+        let mut next = || listen_anew(ip, &mut turn, &former).unwrap();
+        let port = |tcp: &TcpListener| tcp.local_addr().unwrap().port();
+        assert_eq!([port(&next()), port(&next()), port(&next())], [10_997, 10_999, 10_500]);
+        let all: Vec<_> = (0..499).map(|_| next()).collect();
+        assert!(all.iter().all(|tcp| PROXY_PORTS.contains(&port(tcp))));
+        assert!(!PROXY_PORTS.contains(&port(&next())));
+    }
 }

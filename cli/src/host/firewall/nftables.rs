@@ -5,9 +5,9 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::{Needs, execute};
+use super::{Needs, Ports, execute};
 use crate::host::daemon::{has_systemd, systemctl};
 use crate::host::plan::Plan;
 use crate::host::{remove, write};
@@ -129,10 +129,10 @@ impl Ruleset {
         let mut wanted = Vec::new();
         for chain in self.nftables.iter().filter_map(|object| object.chain.as_ref()).filter(|chain| self.drops(chain)) {
             let from_pods = needs.interfaces.iter().map(|name| format!("iifname \"{}\"", name.replace('+', "*")));
-            let ports = needs.ports.iter().filter(|(port, _)| !self.has_rule_for(chain, *port));
-            let ports = ports.map(|&(port, protocol)| match protocol {
-                "udp" => format!("iifname \"{}\" udp dport {port}", needs.uplink),
-                _ => format!("{protocol} dport {port}"),
+            let ports = needs.ports.iter().filter(|ports| !self.has_rule_for(chain, **ports));
+            let ports = ports.map(|ports| match ports.protocol {
+                "udp" => format!("iifname \"{}\" udp dport {}", needs.uplink, ports.numbers('-')),
+                protocol => format!("{protocol} dport {}", ports.numbers('-')),
             });
             let rules: Vec<String> = match chain.hook.as_deref() {
                 Some("input") => from_pods.chain(ports).collect(),
@@ -144,15 +144,15 @@ impl Ruleset {
         wanted
     }
 
-    /// Whether the operator has a rule for a port. It stands, whatever it allows.
-    fn has_rule_for(&self, chain: &Chain, port: u16) -> bool {
+    /// Whether the operator has a rule for exactly these ports. It stands, whatever it allows.
+    fn has_rule_for(&self, chain: &Chain, Ports { first, last, .. }: Ports) -> bool {
+        let port = if first == last { json!(first) } else { json!({"range": [first, last]}) };
         let statements =
             self.rules_of(chain).filter(|rule| !rule.comment.starts_with(COMMENT)).flat_map(|rule| &rule.expr);
-        statements.map(|statement| &statement["match"]).filter(|test| test["left"]["payload"]["field"] == "dport").any(
-            |test| {
-                test["right"] == port || test["right"]["set"].as_array().is_some_and(|set| set.contains(&port.into()))
-            },
-        )
+        statements
+            .map(|statement| &statement["match"])
+            .filter(|test| test["left"]["payload"]["field"] == "dport")
+            .any(|test| test["right"] == port || test["right"]["set"].as_array().is_some_and(|set| set.contains(&port)))
     }
 
     fn is_closed(&self, needs: &Needs) -> bool {
@@ -182,8 +182,6 @@ impl Ruleset {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
@@ -194,7 +192,7 @@ mod tests {
         let ruleset: Ruleset = serde_json::from_value(json!({"nftables": [
             {"metainfo": {}},
             chain("inet", "a", "policy", "input", "drop"),
-            rule("policy", json!([{"match": {"left": {"payload": {"field": "dport"}}, "right": {"set": [22, 2380]}}}])),
+            rule("policy", json!([{"match": {"left": {"payload": {"field": "dport"}}, "right": {"set": [22, 2380, {"range": [1, 9]}]}}}])),
             chain("inet", "a", "last-rule", "forward", "accept"),
             rule("last-rule", json!([{"counter": null}, {"reject": null}])),
             chain("inet", "a", "blocklist", "input", "accept"),
@@ -205,11 +203,19 @@ mod tests {
             chain("bridge", "b", "input", "input", "drop"),
         ]}))
         .unwrap();
-        let needs =
-            Needs { ports: vec![(2380, "tcp"), (6443, "tcp")], interfaces: vec!["skp+".into()], ..Needs::default() };
+        let ports = vec![
+            Ports::tcp(2380),
+            Ports::tcp(6443),
+            Ports { last: 9, ..Ports::tcp(1) },
+            Ports { last: 8, ..Ports::tcp(1) },
+        ];
+        let needs = Needs { ports, interfaces: vec!["skp+".into()], ..Needs::default() };
         let wanted: Vec<_> =
             ruleset.wanted(&needs).iter().map(|(chain, rule)| format!("{} {rule}", chain.name)).collect();
-        assert_eq!(wanted, ["policy iifname \"skp*\"", "policy tcp dport 6443", "last-rule iifname \"skp*\""]);
+        assert_eq!(
+            wanted,
+            ["policy iifname \"skp*\"", "policy tcp dport 6443", "policy tcp dport 1-8", "last-rule iifname \"skp*\""]
+        );
         assert!(ruleset.is_closed(&needs) && !Ruleset::default().is_closed(&needs));
     }
 }
