@@ -2,6 +2,7 @@
 
 mod api;
 mod balancing;
+mod boot;
 mod churn;
 mod dns;
 mod example;
@@ -50,8 +51,9 @@ pub(crate) struct Args {
     #[arg(long)]
     built: bool,
     /// The upstream binary to compare with, in alternating runs: kube-apiserver for `api`,
-    /// kube-scheduler for `scheduler`, kubelet for `node`, an earlier `skep` for `scale`,
-    /// kube-proxy for `balancing`, any proxy that takes LISTEN_ADDR BACKEND_ADDR for `ingress`.
+    /// kube-scheduler for `scheduler`, kubelet for `node`, an earlier `skep` for `scale` and
+    /// `boot`, kube-proxy for `balancing`, any proxy that takes LISTEN_ADDR BACKEND_ADDR for
+    /// `ingress`.
     #[arg(long, value_name = "BINARY")]
     peer: Option<PathBuf>,
     /// The etcd binary: for the peer of `api`, or to replace Debian's in `store`.
@@ -71,6 +73,9 @@ enum Name {
     Balancing,
     /// Cluster and pod startup time, and the overhead of a Service.
     Smoke,
+    /// Time from a start after a power cut until a Service answers, compared with an earlier
+    /// release.
+    Boot,
     /// Pod-to-pod traffic, compared with plain veths and a bridge with iptables, and policy
     /// overhead.
     Pods,
@@ -134,6 +139,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         Name::Dispatch => {}
         Name::Balancing => balancing::run(profile, args.peer.as_deref(), &mut results)?,
         Name::Smoke => smoke::run(profile, &mut results)?,
+        Name::Boot => boot::run(profile, args.peer.as_deref(), &mut results)?,
         Name::Pods => pods::run(profile, &mut results)?,
         Name::Churn => churn::run(profile, &mut results)?,
         Name::Sync => sync::run(profile, &mut results)?,
