@@ -93,11 +93,12 @@ fn store(file: &Path, path: &Path) -> io::Result<()> {
     if let Some(directory) = path.parent() {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
-    if std::fs::rename(file, path).is_ok() {
-        return Ok(());
+    match skep_durable::rename(file, path) {
+        Err(_) if file.exists() => {}
+        moved => return moved,
     }
     let unfinished = PathBuf::from(format!("{}.part", path.display()));
     std::fs::copy(file, &unfinished)?;
     std::fs::File::open(&unfinished)?.sync_all()?;
-    std::fs::rename(unfinished, path)
+    skep_durable::rename(&unfinished, path)
 }

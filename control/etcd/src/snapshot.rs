@@ -185,7 +185,7 @@ pub async fn save(member: Channel, path: &Path) -> io::Result<Summary> {
     let path = path.to_owned();
     let check = move || {
         let summary = status(&unfinished)?;
-        std::fs::rename(&unfinished, &path)?;
+        skep_durable::rename(&unfinished, &path)?;
         Ok(summary)
     };
     tokio::task::spawn_blocking(check).await.map_err(io::Error::other).flatten()

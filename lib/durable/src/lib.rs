@@ -35,10 +35,18 @@ pub fn write_with(path: &Path, mode: u32, fill: impl FnOnce(&mut File) -> io::Re
     file.set_permissions(Permissions::from_mode(mode))
         .and_then(|()| fill(&mut file))
         .and_then(|()| file.sync_all())
-        .and_then(|()| fs::rename(&temporary, path))
+        .and_then(|()| rename(&temporary, path))
         // A partial file would occupy the rest of the disk.
-        .inspect_err(|_| drop(fs::remove_file(&temporary)))?;
-    File::open(std::path::absolute(path)?.parent().unwrap_or(path))?.sync_all()
+        .inspect_err(|_| drop(fs::remove_file(&temporary)))
+}
+
+/// Renames a file that is already synced, and syncs its new directory.
+///
+/// # Errors
+/// As for [`fs::rename`], or the sync fails.
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to)?;
+    File::open(std::path::absolute(to)?.parent().unwrap_or(to))?.sync_all()
 }
 
 #[cfg(test)]

@@ -104,9 +104,7 @@ impl Record {
 
     fn write(&self, dir: &Path) -> std::io::Result<()> {
         fs::create_dir_all(dir)?;
-        let staged = dir.join("volume.json.tmp");
-        fs::write(&staged, serde_json::to_vec(self)?)?;
-        fs::rename(staged, dir.join("volume.json"))
+        skep_durable::write(&dir.join("volume.json"), &serde_json::to_vec(self)?, 0o644)
     }
 
     /// The volume's unique name, as in the Node's status.
@@ -237,7 +235,7 @@ fn remove(record: &Path) -> std::io::Result<()> {
         Ok(_) => fs::remove_file(&target)?,
         Err(_) => {}
     }
-    for name in ["volume.json", "volume.json.tmp"] {
+    for name in ["volume.json", "volume.json.new", "volume.json.tmp"] {
         if record.join(name).exists() {
             fs::remove_file(record.join(name))?;
         }
