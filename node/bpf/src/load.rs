@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{LazyLock, Mutex, PoisonError};
 
 use aya::programs::{Program, ProgramError};
@@ -135,26 +136,21 @@ fn load_object(
     programs.iter().map(load).collect()
 }
 
-/// Loads the first object alone, because it creates the map of socket storage, and then the others.
-///
 /// The verifier takes most of the time and runs in parallel. Two threads halve it, and each needs
 /// memory for an object.
 fn load_all(objects: &[&'static Object], pins: &Pins, sizes: &Sizes) -> Result<BTreeMap<&'static str, OwnedFd>, Error> {
-    let Some((first, others)) = objects.split_first() else { return Ok(BTreeMap::new()) };
-    let mut by_name = load_object(first, pins, sizes)?;
-    let loaded: Vec<_> = std::thread::scope(|scope| {
-        let parts = others.chunks(others.len().div_ceil(2).max(1));
-        let load = |part: &[&'static Object]| part.iter().map(|one| load_object(one, pins, sizes)).collect::<Vec<_>>();
-        let threads: Vec<_> = parts.map(|part| scope.spawn(move || load(part))).collect();
-        threads.into_iter().flat_map(|thread| thread.join().expect("loading does not panic")).collect()
+    let turn = AtomicUsize::new(0);
+    let next = || objects.get(turn.fetch_add(1, Ordering::Relaxed));
+    let load = || std::iter::from_fn(next).map(|one| load_object(one, pins, sizes)).collect::<Result<Vec<_>, _>>();
+    let (own, others) = std::thread::scope(|scope| {
+        let other = scope.spawn(load);
+        (load(), other.join().expect("loading does not panic"))
     });
-    for programs in loaded {
-        by_name.extend(programs?);
-    }
-    Ok(by_name)
+    Ok(own?.into_iter().chain(others?).flatten().collect())
 }
 
-/// Parses an object and binds it to the pinned maps.
+/// Parses an object and binds it to the pinned maps. Objects take turns, because the first one
+/// creates the map of socket storage.
 fn open_object(elf: &[u8], pins: &Pins, sizes: &Sizes) -> Result<Ebpf, EbpfError> {
     /// Each new loader parses the kernel's BTF (aya 0.14), which takes longer than parsing our
     /// objects. They do not use it.

@@ -6,10 +6,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use skep_benchmark::{Results, Row, Unit};
+use skep_testkit::Netns;
 use skep_testkit::cluster::{Artifacts, Cluster, NODE, remove};
-use skep_testkit::{Netns, wait_until};
 
 use crate::build::Profile;
 use crate::cluster::{self, manifest};
@@ -19,6 +19,7 @@ use crate::up;
 const ROUNDS: usize = 7;
 /// The node port of `echo.yaml`.
 const PORT: u16 = 30_080;
+const PAUSE: Duration = Duration::from_millis(20);
 const WITHIN: Duration = Duration::from_secs(120);
 
 /// Measures this checkout, and an earlier `skep` in turns with it.
@@ -71,7 +72,14 @@ fn cut_power(cluster: &mut Cluster, subject: &str) -> Result<()> {
 
 fn boot(cluster: &mut Cluster) -> Result<Duration> {
     let (outside, start) = (Netns::existing(cluster.outside.name()), Instant::now());
-    let wait = || wait_until("the node port", WITHIN, || Ok(answers().unwrap_or(false))).map(|()| start.elapsed());
+    // `wait_until` would pause for longer after a slow attempt.
+    let wait = || {
+        while !answers().unwrap_or(false) {
+            ensure!(start.elapsed() < WITHIN, "the node port does not answer");
+            thread::sleep(PAUSE);
+        }
+        Ok(start.elapsed())
+    };
     thread::scope(|scope| {
         let client = scope.spawn(|| outside.enter(wait)?);
         cluster.restart()?;
@@ -80,7 +88,7 @@ fn boot(cluster: &mut Cluster) -> Result<Duration> {
 }
 
 fn answers() -> std::io::Result<bool> {
-    let mut stream = TcpStream::connect_timeout(&(NODE, PORT).into(), Duration::from_millis(20))?;
+    let mut stream = TcpStream::connect_timeout(&(NODE, PORT).into(), PAUSE)?;
     stream.set_read_timeout(Some(Duration::from_secs(1)))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     Ok(stream.read(&mut [0])? == 1)
