@@ -80,7 +80,8 @@ impl Migration {
             let info: sys::MapInfo = sys::info(map.as_fd()).context(what)?;
             let kept = KEPT.iter().find(|(kept, _)| kept.name == spec.name);
             if kept.is_some() && difference(&info, spec).is_none() {
-                sys::pin(map.as_fd(), &pins.map(spec)).context(what)?;
+                // A pool tells by the number of links that the map is in use.
+                std::fs::hard_link(&path, pins.map(spec)).context(what)?;
                 continue;
             }
             if let Some((_, loss)) = kept {

@@ -5,17 +5,19 @@
 //! subdirectory for each such set: `maps/NAME` and `programs/NAME`. A node's map pins are hard
 //! links to those of its set, so a set is free when its pins have no other link.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use aya::maps::{Map, MapData, MapInfo, MapType, RingBuf};
+use aya::programs::ProgramInfo;
 use nix::fcntl::{Flock, FlockArg};
-use skep_abi::{MAPS, MapKind, MapSpec};
+use skep_abi::MAPS;
 
 use crate::error::Context as _;
-use crate::events::open_ring;
 use crate::load::Programs;
 use crate::pin::Pins;
 use crate::{Datapath, Error, Options, Sizes, sys};
@@ -38,8 +40,9 @@ impl Datapath {
         let pins = Pins::new(&options.pin_dir);
         drop(pins.ensure()?);
         if let Some(set) = take(pool, &pins).context(|| format!("take programs from {}", pool.display()))? {
-            MAPS.iter().try_for_each(|spec| clear(&pins, spec))?;
-            return Self::start(options, |_| Programs::from_pins(&set.dir().join(PROGRAMS)));
+            let dir = set.dir().join(PROGRAMS);
+            clear_maps(&pins, &dir).context(|| format!("clear the maps of {}", set.dir().display()))?;
+            return Self::start(options, |_| Programs::from_pins(&dir));
         }
         let datapath = Self::open(options)?;
         add(pool, &pins, &datapath.state().programs).context(|| format!("add programs to {}", pool.display()))?;
@@ -77,22 +80,34 @@ fn link_maps(from: &Pins, to: &Pins) -> io::Result<()> {
     MAPS.iter().try_for_each(|spec| fs::hard_link(from.map(spec), to.map(spec)))
 }
 
-/// Gives a map the content of a new one.
-fn clear(pins: &Pins, spec: &MapSpec) -> Result<(), Error> {
-    let map = pins.require_map(spec)?;
-    let cleared = match spec.kind {
-        MapKind::Hash | MapKind::PerCpuHash | MapKind::LruHash | MapKind::LpmTrie => sys::delete_all(map.as_fd()),
-        MapKind::Array => sys::zero_all(map.as_fd(), 1),
-        MapKind::PerCpuArray => {
-            aya::util::nr_cpus().map_err(|(_, error)| error).and_then(|cpus| sys::zero_all(map.as_fd(), cpus))
-        }
-        MapKind::RingBuf => {
-            let mut ring = open_ring(pins, spec)?;
+/// Clears the pinned maps, and those that only the programs have, such as their caches.
+fn clear_maps(pins: &Pins, programs: &Path) -> io::Result<()> {
+    let mut ids = BTreeSet::new();
+    for spec in &MAPS {
+        ids.insert(MapInfo::from_pin(pins.map(spec)).map_err(io::Error::other)?.id());
+    }
+    for program in fs::read_dir(programs)? {
+        let used = ProgramInfo::from_pin(program?.path()).and_then(|info| info.map_ids());
+        ids.extend(used.map_err(io::Error::other)?.into_iter().flatten());
+    }
+    ids.into_iter().try_for_each(|id| clear(MapData::from_id(id).map_err(io::Error::other)?))
+}
+
+fn clear(map: MapData) -> io::Result<()> {
+    /// `BPF_F_RDONLY_PROG`: the programs' constants.
+    const CONSTANT: u32 = 1 << 7;
+    let (fd, info) = (map.fd().as_fd(), map.info().map_err(io::Error::other)?);
+    match info.map_type().map_err(io::Error::other)? {
+        _ if info.map_flags() & CONSTANT != 0 => Ok(()),
+        // Its entries go with their sockets.
+        MapType::SkStorage => Ok(()),
+        MapType::Array => sys::zero_all(fd, 1),
+        MapType::PerCpuArray => sys::zero_all(fd, aya::util::nr_cpus().map_err(|(_, error)| error)?),
+        MapType::RingBuf => {
+            let mut ring = RingBuf::try_from(Map::RingBuf(map)).map_err(io::Error::other)?;
             while ring.next().is_some() {}
             Ok(())
         }
-        // Its entries go with their sockets.
-        MapKind::SkStorage => Ok(()),
-    };
-    cleared.context(|| format!("clear map {}", spec.name))
+        _ => sys::delete_all(fd),
+    }
 }

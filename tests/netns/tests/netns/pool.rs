@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
+use std::path::PathBuf;
 
 use skep_bpf::{Datapath, Options};
 use skep_netmodel::Protocol;
@@ -9,15 +10,23 @@ use skep_netns::{backend, cluster_ip, service};
 use skep_testkit::{Cgroup, Netns};
 use skep_topology::{Pins, unique_tag};
 
+struct Pool(PathBuf);
+
+impl Drop for Pool {
+    fn drop(&mut self) {
+        let _absent = std::fs::remove_dir_all(&self.0);
+    }
+}
+
 #[test]
 fn programs_are_passed_on_with_empty_maps_and_never_shared() {
     let tag = unique_tag();
     let (netns, cgroup) = (Netns::create(&tag).unwrap(), Cgroup::create(&tag).unwrap());
-    let pool = format!("/sys/fs/bpf/{tag}-pool");
+    let pool = Pool(format!("/sys/fs/bpf/{tag}-pool").into());
     let open = |name: &str| {
         let pins = Pins(skep_bpf::pin_dir(&format!("{tag}-{name}")));
         let options = Options::new(&pins.0, cgroup.path());
-        (netns.enter(|| Datapath::open_pooled(&options, pool.as_ref())).unwrap().unwrap(), pins)
+        (netns.enter(|| Datapath::open_pooled(&options, &pool.0)).unwrap().unwrap(), pins)
     };
     let ids = |datapath: &Datapath| datapath.inspect().programs().unwrap().iter().map(|row| row.id).collect();
     let content = |datapath: &Datapath| -> Vec<_> {
@@ -32,7 +41,6 @@ fn programs_are_passed_on_with_empty_maps_and_never_shared() {
     let second = open("second");
     drop(first);
     let third = open("third");
-    std::fs::remove_dir_all(&pool).unwrap();
 
     assert!(first_ids.is_disjoint(&ids(&second.0)));
     assert_eq!(ids(&third.0), first_ids);
