@@ -4,6 +4,7 @@
 mod nftables;
 
 use std::fs;
+use std::ops::RangeInclusive;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, Result};
@@ -214,19 +215,36 @@ fn observe_firewalld(needs: &Needs) -> Result<Vec<Change>> {
     }
     let of_uplink = execute(&format!("firewall-cmd --get-zone-of-interface={}", needs.uplink));
     let zone = of_uplink.or_else(|_| execute("firewall-cmd --get-default-zone"))?;
-    let ports: Vec<String> =
-        needs.ports.iter().map(|ports| format!("{}/{}", ports.numbers('-'), ports.protocol)).collect();
     let mut changes = Vec::new();
-    for (zone, noun, wanted) in [(zone.trim(), "port", &ports), ("trusted", "interface", &needs.interfaces)] {
+    for (zone, noun) in [(zone.trim(), "port"), ("trusted", "interface")] {
         for command in ["firewall-cmd --permanent", "firewall-cmd"].map(|command| format!("{command} --zone={zone}")) {
             let held = execute(&format!("{command} --list-{noun}s"))?;
-            let missing: Vec<_> =
-                wanted.iter().filter(|one| !held.split_whitespace().any(|held| held == *one)).collect();
+            let is_missing = |name: &&String| !held.split_whitespace().any(|held| held == *name);
+            let missing: Vec<String> = match noun {
+                "port" => needs.ports.iter().flat_map(|ports| firewalld_lacks(*ports, &held)).collect(),
+                _ => needs.interfaces.iter().filter(is_missing).cloned().collect(),
+            };
             let line = |verb| missing.iter().fold(command.clone(), |line, one| format!("{line} --{verb}-{noun}={one}"));
             changes.extend((!missing.is_empty()).then(|| Change { apply: line("add"), undo: line("remove") }));
         }
     }
     Ok(changes)
+}
+
+/// The parts of `ports` that are not in `held`, such as `22/tcp 1025-65535/udp`. firewalld merges
+/// ranges, so adding and removing one that overlaps would close the operator's ports.
+fn firewalld_lacks(ports: Ports, held: &str) -> Vec<String> {
+    let parse = |word: &str| -> Option<RangeInclusive<u16>> {
+        let numbers = word.strip_suffix(ports.protocol)?.strip_suffix('/')?;
+        let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
+        Some(first.parse().ok()?..=last.parse().ok()?)
+    };
+    let held: Vec<_> = held.split_whitespace().filter_map(parse).collect();
+    let missing: Vec<u16> =
+        (ports.first..=ports.last).filter(|port| !held.iter().any(|one| one.contains(port))).collect();
+    let runs = missing.chunk_by(|port, next| port + 1 == *next);
+    let runs = runs.filter_map(|run| Some(Ports { first: *run.first()?, last: *run.last()?, ..ports }));
+    runs.map(|run| format!("{}/{}", run.numbers('-'), run.protocol)).collect()
 }
 
 /// The equivalent of a permanent change for a firewalld that is stopped.
@@ -249,8 +267,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn ports_that_firewalld_has_are_neither_added_nor_undone() {
+        let ports = Ports { last: 20, ..Ports::tcp(10) };
+        assert_eq!(firewalld_lacks(ports, "1-10/tcp 12/tcp 13/udp\n"), ["11/tcp", "13-20/tcp"]);
+        assert_eq!(firewalld_lacks(ports, "1-65535/tcp"), [""; 0]);
+    }
+
+    #[test]
     fn rules_that_ufw_has_are_neither_added_nor_undone() {
-        let ports = vec![Ports::tcp(6443), Ports::udp(8472), Ports { last: 10_999, ..Ports::tcp(10_500) }];
+        let ports = vec![Ports::tcp(6443), Ports::udp(8472), Ports { last: 62_999, ..Ports::tcp(62_000) }];
         let needs = Needs { ports, interfaces: vec!["skp+".into()], uplink: "wg0".into() };
         let added = "Added user rules (see 'ufw status' for running firewall):\nufw limit 6443/tcp\n\
                      ufw allow in on skp+ comment 'skep'\nufw allow 18472/udp\n";
@@ -262,7 +287,7 @@ mod tests {
                     "ufw allow in on wg0 to any port 8472 proto udp comment skep",
                     "ufw delete allow in on wg0 to any port 8472 proto udp"
                 ),
-                change("ufw allow 10500:10999/tcp comment skep", "ufw delete allow 10500:10999/tcp"),
+                change("ufw allow 62000:62999/tcp comment skep", "ufw delete allow 62000:62999/tcp"),
                 change("ufw route allow in on skp+ comment skep", "ufw route delete allow in on skp+"),
             ]
         );

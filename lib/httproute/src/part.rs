@@ -21,9 +21,10 @@ pub const PROXY_ANNOTATION: &str = "ingress.skep.io/proxy";
 /// The node annotation that holds its [`Report`].
 pub const REPORT_ANNOTATION: &str = "ingress.skep.io/sockets";
 
-/// The ports that a node's proxy listens on, so that a host firewall can allow them. They are below
-/// the SNAT ports. If all are taken, the proxy uses ephemeral ports.
-pub const PROXY_PORTS: RangeInclusive<u16> = 10_500..=10_999;
+/// The ports that a node's proxy listens on, so that a host firewall can allow them. IANA assigns
+/// none of them, and they are above Linux's ephemeral ports. If all are taken, the proxy uses
+/// ephemeral ports.
+pub const PROXY_PORTS: RangeInclusive<u16> = 62_000..=62_999;
 
 /// A node's listen addresses for each [`Socket`], by the socket's string form.
 pub type Report = BTreeMap<String, Vec<SocketAddr>>;

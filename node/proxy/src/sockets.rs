@@ -85,6 +85,7 @@ impl Sockets {
                 continue;
             }
             let held = former.get(&socket.to_string()).into_iter().flatten().find(|held| held.ip() == ip);
+            let held = held.filter(|held| PROXY_PORTS.contains(&held.port()));
             let tcp = adopted.remove(&key).or_else(|| listen(*held?).ok());
             let tcp = tcp.map_or_else(|| listen_anew(ip, &mut self.turn, former), Ok);
             match tcp.and_then(|tcp| Open::new(self.proxy, socket, tcp)) {
@@ -162,13 +163,14 @@ mod tests {
 
     #[tokio::test]
     async fn ports_are_used_in_turn_and_then_ephemeral_ones() {
-        let (ip, mut turn) = (IpAddr::from([127, 0, 105, 1]), 497);
-        let former = Report::from([("another".to_owned(), vec![(ip, 10_998).into()])]);
+        let (ip, mut turn) = (IpAddr::from([127, 0, 105, 1]), 997);
+        let taken = (62_002..62_997).chain([62_998]).map(|port| (ip, port).into());
+        let former = Report::from([("another".to_owned(), taken.collect())]);
         let mut next = || listen_anew(ip, &mut turn, &former).unwrap();
         let port = |tcp: &TcpListener| tcp.local_addr().unwrap().port();
-        assert_eq!([port(&next()), port(&next()), port(&next())], [10_997, 10_999, 10_500]);
-        let all: Vec<_> = (0..499).map(|_| next()).collect();
-        assert!(all.iter().all(|tcp| PROXY_PORTS.contains(&port(tcp))));
+        assert_eq!([port(&next()), port(&next()), port(&next())], [62_997, 62_999, 62_000]);
+        let all = [next(), next(), next(), next()];
+        assert_eq!(all.each_ref().map(port), [62_001, 62_997, 62_999, 62_000]);
         assert!(!PROXY_PORTS.contains(&port(&next())));
     }
 }
