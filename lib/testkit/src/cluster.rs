@@ -60,7 +60,8 @@ pub struct Cluster {
     /// `None` if another process owns the cluster.
     process: Option<Process>,
     kubeconfig: PathBuf,
-    /// The time from the start of the process until the node is Ready.
+    /// The time from the start of the process until the node is Ready. Polling adds up to a
+    /// quarter.
     pub ready_after: Duration,
     /// A host outside the cluster.
     pub outside: Netns,
