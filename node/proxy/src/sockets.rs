@@ -79,6 +79,7 @@ impl Sockets {
         });
         let (mut adopted, wanted) = (adopted.collect::<BTreeMap<_, _>>(), self.proxy.table().sockets());
         self.open.retain(|(socket, _), _| wanted.contains(socket));
+        let mut taken: HashSet<SocketAddr> = former.values().flatten().copied().collect();
         for (socket, &ip) in wanted.iter().flat_map(|socket| self.addresses.iter().map(move |ip| (socket, ip))) {
             let key = (socket.clone(), ip);
             if self.open.contains_key(&key) {
@@ -87,7 +88,7 @@ impl Sockets {
             let held = former.get(&socket.to_string()).into_iter().flatten().find(|held| held.ip() == ip);
             let held = held.filter(|held| PROXY_PORTS.contains(&held.port()));
             let tcp = adopted.remove(&key).or_else(|| listen(*held?).ok());
-            let tcp = tcp.map_or_else(|| listen_anew(ip, &mut self.turn, former), Ok);
+            let tcp = tcp.map_or_else(|| listen_anew(ip, &mut self.turn, &mut taken), Ok);
             match tcp.and_then(|tcp| Open::new(self.proxy, socket, tcp)) {
                 Ok(open) => drop(self.open.insert(key, open)),
                 Err(error) => tracing::warn!(%socket, %ip, %error, "failed to listen for a Gateway; retrying"),
@@ -135,12 +136,12 @@ impl Open {
     }
 }
 
-/// Listens on the next free port that `former` does not have for another socket.
-fn listen_anew(ip: IpAddr, turn: &mut usize, former: &Report) -> io::Result<TcpListener> {
-    let held: HashSet<&SocketAddr> = former.values().flatten().collect();
+/// Listens on the next free port that is not in `taken`. Adds each port that it tries, so that many
+/// sockets beyond the range do not each try all of it.
+fn listen_anew(ip: IpAddr, turn: &mut usize, taken: &mut HashSet<SocketAddr>) -> io::Result<TcpListener> {
     let ports = PROXY_PORTS.cycle().skip(*turn % PROXY_PORTS.len()).take(PROXY_PORTS.len());
     let addresses = ports.inspect(|_| *turn += 1).map(|port| SocketAddr::new(ip, port));
-    for address in addresses.filter(|address| !held.contains(address)) {
+    for address in addresses.filter(|address| taken.insert(*address)) {
         match listen(address) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
             result => return result,
@@ -164,13 +165,10 @@ mod tests {
     #[tokio::test]
     async fn ports_are_used_in_turn_and_then_ephemeral_ones() {
         let (ip, mut turn) = (IpAddr::from([127, 0, 105, 1]), 997);
-        let taken = (62_002..62_997).chain([62_998]).map(|port| (ip, port).into());
-        let former = Report::from([("another".to_owned(), taken.collect())]);
-        let mut next = || listen_anew(ip, &mut turn, &former).unwrap();
-        let port = |tcp: &TcpListener| tcp.local_addr().unwrap().port();
-        assert_eq!([port(&next()), port(&next()), port(&next())], [62_997, 62_999, 62_000]);
-        let all = [next(), next(), next(), next()];
-        assert_eq!(all.each_ref().map(port), [62_001, 62_997, 62_999, 62_000]);
-        assert!(!PROXY_PORTS.contains(&port(&next())));
+        let mut taken = (62_002..62_997).chain([62_998]).map(|port| (ip, port).into()).collect();
+        let _of_another_process = listen((ip, 62_000).into()).unwrap();
+        let mut next = || listen_anew(ip, &mut turn, &mut taken).unwrap().local_addr().unwrap().port();
+        assert_eq!([next(), next(), next()], [62_997, 62_999, 62_001]);
+        assert!(!PROXY_PORTS.contains(&next()), "no port is tried twice");
     }
 }
