@@ -21,7 +21,7 @@ use crate::{cluster, kubectl, paths, tools};
 const NEXTEST: &str = "0.9.132";
 /// The cluster that the end-to-end tests of a full run share.
 const SHARED: &str = "e2e-shared";
-/// Where the datapath's tests of a full run pass on their loaded programs (ADR 327).
+/// Where the datapath's tests of a full run pass on their loaded programs.
 const PROGRAM_POOL: &str = "/sys/fs/bpf/skep-test-pool";
 /// How long a child process may take to exit after a signal.
 const GRACE: Duration = Duration::from_secs(20);

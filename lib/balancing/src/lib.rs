@@ -1,4 +1,4 @@
-//! The annotations that say how a Service's connections are balanced (ADR 317).
+//! The annotations that say how a Service's connections are balanced.
 //!
 //! The API server validates them with this code, and nodes read them with it. Other API servers do
 //! not validate them, so every parser also gives a default for an invalid value.

@@ -4,6 +4,9 @@
 //! backend has its own order of preferred slots, and the backends take turns to claim their next
 //! free slot. If a backend is removed, few other slots change. A backend with a higher weight has
 //! more turns.
+//!
+//! Other algorithms use a table too if weights differ. Repeating a backend's row by its weight
+//! would break affinity and UDP flows, which rely on one row for each backend.
 
 use std::net::{IpAddr, SocketAddr};
 

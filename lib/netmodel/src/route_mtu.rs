@@ -1,4 +1,4 @@
-//! The MTUs of a node's IPv6 routes, in the form in which the datapath finds them (ADR 302).
+//! The MTUs of a node's IPv6 routes, in the form in which the datapath finds them (ADR 84).
 //!
 //! A route lookup tells a program the next hop, but not the prefix or the table that matched. The
 //! route is thus the longest matching one among those with this next hop.

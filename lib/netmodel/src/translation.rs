@@ -1,4 +1,4 @@
-//! Where a pod's connections to Services are translated (ADR 299).
+//! Where a pod's connections to Services are translated (ADR 298).
 
 use std::collections::BTreeMap;
 use std::fmt;

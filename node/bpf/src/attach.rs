@@ -50,7 +50,8 @@ pub(crate) static AT_NETKIT: AtLink<1> = [("netkit_", "pod_netkit", NETKIT_PEER)
 /// At external interfaces. Replies must be translated before the first request comes in.
 pub(crate) static AT_UPLINK: AtLink =
     [("host_egress_", "host_egress", TCX_EGRESS), ("host_ingress_", "host_ingress", TCX_INGRESS)];
-/// At external interfaces without a link-layer header. At each hook they run in this order.
+/// At external interfaces without a link-layer header. At each hook they run in this order. They
+/// add a temporary header, since a variable header length would slow down all interfaces.
 pub(crate) static AT_L3_UPLINK: AtLink<5> = [
     ("l3_egress_", "l3_egress", TCX_EGRESS),
     AT_UPLINK[0],

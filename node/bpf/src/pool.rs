@@ -1,9 +1,11 @@
 //! Loaded programs that tests pass on to each other, because the verifier takes most of a test's
-//! time (ADR 327).
+//! time. Tests cannot share nodes instead: they assert on counters and on whole maps.
 //!
 //! A program keeps the maps that it was loaded with. A pool is a directory in a bpffs, with a
 //! subdirectory for each such set: `maps/NAME` and `programs/NAME`. A node's map pins are hard
 //! links to those of its set, so a set is free when its pins have no other link.
+//!
+//! All maps are emptied between tests. A mutable global would lose an initial value other than 0.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

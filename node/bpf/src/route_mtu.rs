@@ -1,4 +1,4 @@
-//! The MTUs of the node's IPv6 routes (ADR 302).
+//! The MTUs of the node's IPv6 routes (ADR 84).
 
 use std::collections::HashMap;
 

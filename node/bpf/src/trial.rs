@@ -2,7 +2,8 @@
 //!
 //! The copy runs the same code on the same tables, but has private copies of the maps that programs
 //! write: flows, translations, affinity, counters and the like. A test run thus decides as the
-//! attached program does, without affecting any connection (ADR 226).
+//! attached program does, without affecting any connection. A simulation would be a second
+//! datapath, and go stale. A new map is private to the copy unless `READ` lists it.
 
 use std::fs;
 use std::os::fd::{AsFd as _, OwnedFd};

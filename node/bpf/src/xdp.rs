@@ -1,4 +1,7 @@
 //! Modes of the XDP program.
+//!
+//! Generic XDP is never used. It copies every packet and runs before GRO, which slowed a stream of
+//! 1,500-byte packets from 5.7 to 2.8 Gbit/s.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,4 @@
-//! NAT, frontends and the host's sockets share the ports of a node (ADR 300).
+//! NAT, frontends and the host's sockets share the ports of a node (ADR 222).
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::RangeInclusive;

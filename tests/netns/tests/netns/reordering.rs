@@ -1,4 +1,4 @@
-//! Fragments that arrive before the first one of their datagram (ADR 301).
+//! Fragments that arrive before the first one of their datagram.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;

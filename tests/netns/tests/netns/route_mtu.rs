@@ -1,4 +1,4 @@
-//! IPv6 routes whose MTU is not locked (ADR 302).
+//! IPv6 routes whose MTU is not locked.
 
 use std::net::SocketAddr;
 use std::time::Duration;
