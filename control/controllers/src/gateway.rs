@@ -1,7 +1,7 @@
-//! The Gateway API and Ingresses (ADR 280, 325). The proxies run on a few nodes. This controller
-//! selects those nodes, translates each object into a Secret that they may read, points a Service
-//! at the ports that they report, and writes the statuses. TCPRoutes and UDPRoutes need no proxy:
-//! their backends' endpoints become those of the Service.
+//! The Gateway API and Ingresses (ADR 325). The proxies run on a few nodes. This controller selects
+//! those nodes, translates each object into a Secret that they may read, points a Service at the
+//! ports that they report, and writes the statuses. TCPRoutes and UDPRoutes need no proxy: their
+//! backends' endpoints become those of the Service.
 
 mod api;
 mod backend;

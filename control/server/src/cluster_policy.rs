@@ -1,5 +1,7 @@
 //! The definition of ClusterNetworkPolicy, with the fields and limits of the experimental channel
 //! of network-policy-api 0.2, and that of NodeNetworkPolicy, which has the same rules.
+//!
+//! Nodes have a kind of their own, because upstream's definition would prune a subject `nodes`.
 
 use kube::{Api, Client};
 use serde_json::{Value, from_value, json};

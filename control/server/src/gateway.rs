@@ -1,4 +1,5 @@
-//! Prerequisites for Gateways and Ingresses: the Gateway API CRDs and the classes (ADR 280).
+//! Prerequisites for Gateways and Ingresses: the Gateway API CRDs and the classes (ADR 325). The
+//! CRDs are minimal, because upstream's take 650 KB.
 
 mod definitions;
 

@@ -1,4 +1,4 @@
-//! The annotations of Ingresses, routes and Gateways (ADR 325).
+//! The annotations of Ingresses, routes and Gateways.
 //!
 //! [`Annotations::parse`] reads those of an Ingress, with the meanings that ingress-nginx gives
 //! them. The API server's warnings, `skep ingress check` and the controller all use it, so they

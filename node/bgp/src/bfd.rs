@@ -1,4 +1,9 @@
 //! A BFD session with one router.
+//!
+//! The kernel keeps forwarding while the daemon restarts, so that must not look like a failure. FRR
+//! 8.4 and BIRD 2.0 reset BGP on `AdminDown`, and routers ignore a new session until the old one
+//! times out. So the daemon raises its transmit interval before it exits, and the next one resumes
+//! the session with the discriminators in the router's packets. Nothing is stored.
 
 mod machine;
 mod packet;

@@ -1,4 +1,8 @@
-//! The addresses that pods have resolved for the domain names in policies (ADR 321).
+//! The addresses that pods have resolved for the domain names in policies.
+//!
+//! The DNS server writes them itself. With a block for each address, as in Cilium, each answer
+//! would change the policy tables and wait for the daemon. Entries are per pod, so that one pod
+//! cannot displace another's. An expired entry stays, and matches only open connections.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! A new server takes over from the running one, which may be of another version (ADR 297).
+//! A new server takes over from the running one, which may be of another version (ADR 73).
 //!
 //! The new server connects to a Unix socket. The running one sends [`SOCKETS`] for each interface
 //! and address, with the UDP and the TCP socket attached, then [`ZONE`] and a snapshot, and closes

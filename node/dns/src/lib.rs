@@ -1,6 +1,6 @@
 //! The node's DNS server.
 //!
-//! The server is a process of its own, which outlives the daemon (ADR 297). The daemon starts it
+//! The server is a process of its own, which outlives the daemon (ADR 73). The daemon starts it
 //! with [`Process::start`], and sends it a [`Change`] for each event of its watches. The server
 //! answers for the cluster's names, as Kubernetes' DNS specification 1.1 defines them. It forwards
 //! all other queries to the node's own DNS servers, or to those of a stub domain.

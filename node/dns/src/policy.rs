@@ -1,4 +1,5 @@
-//! Tells the kernel of the addresses that pods get, for policies with domain names (ADR 321).
+//! Tells the kernel of the addresses that pods get, for policies with domain names. Only the
+//! queried name is matched: the owner of any domain could put an allowed name into its CNAME chain.
 
 use std::net::IpAddr;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Runs the ingress proxy on a node, and keeps its routes and endpoints current (ADR 280, 325).
+//! Runs the ingress proxy on a node, and keeps its routes and endpoints current (ADR 325).
 //!
 //! [`run`] is the entry. It waits until the control plane chooses this node. Then it reads the
 //! parts of the routing table, starts a process of [`skep_proxy`] with them, and reports the

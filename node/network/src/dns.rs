@@ -1,5 +1,5 @@
 //! Cluster DNS: the node answers the queries of its pods itself, at the address that all nodes have
-//! for it (ADR 73). The server is a process that outlives the daemon (ADR 297).
+//! for it (ADR 73). The server is a process that outlives the daemon.
 
 mod zone;
 

@@ -122,7 +122,7 @@ fn processes() -> Vec<ClusterRole> {
                 rule(&["list"], &["skep.io"], &["nodenetworkpolicies"]),
             ],
         ),
-        // Bound in one namespace, to the nodes that serve Gateways and Ingresses (ADR 280).
+        // Bound in one namespace, to the nodes that serve Gateways and Ingresses (ADR 325).
         role("skep:ingress-proxy", [rule(&["list", "watch"], &[CORE], &["secrets"])]),
         role(CONTROLLER_MANAGER, manager),
         role(SCHEDULER, scheduler),

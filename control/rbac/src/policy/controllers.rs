@@ -34,7 +34,7 @@ pub(super) fn roles() -> Vec<ClusterRole> {
     all.push(rule(&["create", "delete", "update"], &["skep.io"], &["issuedcertificates"]));
     // Nodes create and delete local volumes for the controller (ADR 194).
     all.push(rule(&["delete", "update"], &[CORE], &["nodes/volumes"]));
-    // Gateways and Ingresses (ADR 280), and the finalizers of Services in a cloud (ADR 281).
+    // Gateways and Ingresses (ADR 325), and the finalizers of Services in a cloud (ADR 281).
     let gateway_statuses = [
         "backendtlspolicies/status",
         "gatewayclasses/status",

@@ -1,4 +1,4 @@
-//! A pod's source address is accepted only from where that pod is (ADR 295).
+//! A pod's source address is accepted only from where that pod is.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
