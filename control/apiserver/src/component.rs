@@ -1,5 +1,6 @@
 //! The ports at which the scheduler and the controllers serve metrics, and the Services by which
-//! Prometheus finds them (ADR 310).
+//! Prometheus finds them. On the API server's port, every job would get the API's metrics, and
+//! kube-prometheus' availability rules would be wrong.
 
 use serde_json::{Value, json};
 use skep_telemetry::Component;

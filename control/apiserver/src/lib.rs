@@ -12,10 +12,10 @@
 //!
 //! A request passes the steps of `server::chain`. The last one forwards it to an aggregated server,
 //! or hands it to `resource`. Gets, lists and watches read the cache (ADR 2), which also installs
-//! the resources of CustomResourceDefinitions (ADR 102); `storage::conversion` asks webhooks for
-//! other versions. A create or update (`write::attempt`) passes defaults, mutating admission,
-//! allocation of cluster IPs and node ports (ADR 1), validation, validating admission and quotas,
-//! and commits one transaction. Each phase of admission runs plugins, then policies, then webhooks.
+//! the resources of CustomResourceDefinitions; `storage::conversion` asks webhooks for other
+//! versions. A create or update (`write::attempt`) passes defaults, mutating admission, allocation
+//! of cluster IPs and node ports (ADR 1), validation, validating admission and quotas, and commits
+//! one transaction. Each phase of admission runs plugins, then policies, then webhooks.
 //!
 //! Invariants:
 //! * An object is encoded once, when it is written. Its revision is inserted once, when its event

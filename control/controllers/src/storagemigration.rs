@@ -1,7 +1,9 @@
-//! Carries out StorageVersionMigrations (KEP-4192, ADR 307). Upstream:
+//! Carries out StorageVersionMigrations (KEP-4192). Upstream:
 //! `pkg/controller/storageversionmigrator`.
 //!
-//! The keys are resources, as `plural.group`, so the migrations of one resource take turns.
+//! The keys are resources, as `plural.group`, so the migrations of one resource take turns. Objects
+//! get an empty patch, because upstream's server-side apply needs the permission to create any
+//! object.
 
 mod plan;
 mod run;

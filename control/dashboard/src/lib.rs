@@ -1,4 +1,5 @@
-//! The dashboard: pages about the cluster at `/ui`, rendered by the server.
+//! The dashboard: pages about the cluster at `/ui`, rendered by the server. So it works without the
+//! pod network, and needs neither a Node.js build nor a token that scripts can read.
 //!
 //! [`Dashboard`] is the entry point. The API server passes it the requests below `/ui` ([`Site`]).
 //! `route` finds the page. A page calls the API as its user (`api`), and renders the responses as

@@ -1,4 +1,5 @@
-//! The user of a page, from a token in a cookie or the connection's client certificate.
+//! The user of a page, from a token in a cookie or the connection's client certificate. There is no
+//! session state, which servers would have to share.
 //!
 //! Browsers send both with requests that other sites cause. So a request that changes something
 //! must come from a page of this site ([`is_own`]).

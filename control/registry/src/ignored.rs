@@ -1,5 +1,9 @@
-//! The fields and well-known annotations that Skep stores but does not act on (ADR 309). A write
-//! that sets one gets a warning. Remove a row when its feature is built.
+//! The fields and well-known annotations that Skep stores but does not act on. A write that sets
+//! one gets a warning. Remove a row when its feature is built.
+//!
+//! Rejecting the object would break published charts, which mostly work without such fields.
+//! Dropping the field would be silent, and an Event would not reach the user who applies the
+//! manifest.
 
 use std::collections::BTreeMap;
 

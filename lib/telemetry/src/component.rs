@@ -1,5 +1,5 @@
 //! The components of Kubernetes that a process contains. Each has metric endpoints of its own,
-//! because queries tell them apart by the scraped target (ADR 310).
+//! because queries tell them apart by the scraped target.
 
 use std::sync::LazyLock;
 use std::time::Duration;

@@ -1,5 +1,6 @@
 //! Installs custom resources in the registry. The reflector does this when it reaches the change of
-//! a definition, so all servers serve the same resources at the same revision.
+//! a definition, so all servers serve the same resources at the same revision. A controller that
+//! watches the API, as upstream, would leave a gap after `Established`.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError};

@@ -1,5 +1,6 @@
-//! Resources that are kept in stores of their own, as with upstream's `--etcd-servers-overrides`
-//! (ADR 316). Each store is a shard of the watch cache, with its own revisions.
+//! Resources that are kept in stores of their own, as with upstream's `--etcd-servers-overrides`.
+//! Each store is a shard of the watch cache, with its own revisions. One sequence for all stores
+//! would need a write to one for each write to another.
 
 use std::collections::HashMap;
 use std::sync::Arc;

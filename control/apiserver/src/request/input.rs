@@ -1,4 +1,8 @@
 //! Request bodies: size limit, parsing, decoding, and checks for unknown fields.
+//!
+//! Clients other than client-go rely on what Go's decoders happen to accept, such as `3.0` for an
+//! integer. These forms are made canonical while decoding, so no later step sees them. Broken text
+//! is repaired only after parsing has failed, so the usual request is parsed once.
 
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
 

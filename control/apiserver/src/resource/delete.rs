@@ -59,8 +59,8 @@ pub(super) async fn collection(
     Ok(encoder.list(&meta, items))
 }
 
-/// The options from the body, or from the query if there is no body. `dryRun` counts in both
-/// (ADR 303).
+/// The options from the body, or from the query if there is no body. `dryRun` counts in both, so
+/// that a dry run never deletes.
 async fn options(mut call: Call) -> Result<(meta::DeleteOptions, WriteOptions), ApiError> {
     let body = input::read(std::mem::replace(&mut call.body, response::full(""))).await?;
     let options = if body.is_empty() { from_query(&call.query)? } else { from_body(&call.headers, &body)? };

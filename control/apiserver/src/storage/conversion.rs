@@ -2,7 +2,8 @@
 //!
 //! The watch cache holds an object as it is stored. A reader that needs it in another version asks
 //! the [`Converter`], and the result stays with the cached object. So each object is converted once
-//! for each version, whatever the number of readers and watchers.
+//! for each version, whatever the number of readers and watchers. The reflector never converts: a
+//! slow webhook would stall the watches of all resources.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};

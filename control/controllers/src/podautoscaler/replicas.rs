@@ -118,7 +118,8 @@ pub(super) fn by_pods(input: &PodInput<'_>, target: &Target) -> Result<Proposal,
 }
 
 /// The replica count at which the load of `pods` meets the target. A rollout has more or fewer pods
-/// than replicas, which must not move the count against the metric (ADR 308).
+/// than replicas, which must not move the count against the metric. Pausing during rollouts would
+/// let a stuck one disable the autoscaler.
 fn scaled(replicas: i32, ratio: f64, pods: usize, tolerance: Tolerance) -> i32 {
     match ceil(ratio * pods as f64) {
         _ if tolerance.covers(ratio) => replicas,

@@ -1,7 +1,8 @@
-//! The projection `podCertificate` (KEP-4317, ADR 307). Upstream: `pkg/kubelet/podcertificate`.
+//! The projection `podCertificate` (KEP-4317). Upstream: `pkg/kubelet/podcertificate`.
 //!
 //! Each mount or update of a volume advances its certificates by one step. Keys exist only in
-//! memory and in the volume's tmpfs, so a restarted kubelet requests new certificates.
+//! memory and in the volume's tmpfs, so a restarted kubelet requests new certificates. It cannot
+//! read them back: a volume may lack the key or the chain, and never has the signer's refresh time.
 
 mod key;
 

@@ -1,4 +1,5 @@
-//! Generates the private keys of pod certificates.
+//! Generates the private keys of pod certificates. ring lacks P-521, and cannot generate RSA keys,
+//! so the crate `rsa` does that.
 
 use std::sync::Arc;
 
