@@ -1,5 +1,6 @@
-//! `skep doctor`: sends real traffic along each network path of this node, and diagnoses failures
-//! (ADR 312).
+//! `skep doctor`: sends real traffic along each network path of this node, and diagnoses failures.
+//! Probe pods from a DaemonSet would need the scheduler, the API and an image, which may be what is
+//! broken.
 
 mod paths;
 mod probe;

@@ -1,5 +1,6 @@
-//! `skep firewall`: opens the machine's firewall for the cluster, with that firewall's own tool
-//! (ADR 312).
+//! `skep firewall`: opens the machine's firewall for the cluster, with that firewall's own tool.
+//! Rules put directly into the chains of ufw or firewalld would not survive a reload. The daemon
+//! never changes the firewall.
 
 mod nftables;
 

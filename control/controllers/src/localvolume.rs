@@ -3,7 +3,8 @@
 //!
 //! This controller acts as the driver's external-provisioner and external-resizer. The node does
 //! the work: the controller calls the kubelet through the Node's `proxy` subresource, so nodes need
-//! no permissions for volumes.
+//! no permissions for volumes. A node that could create PersistentVolumes could give a pod
+//! elsewhere a `hostPath` volume.
 
 mod plan;
 mod resize;

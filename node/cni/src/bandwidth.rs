@@ -1,7 +1,9 @@
 //! Bandwidth limits, for nodes that chain the `bandwidth` plugin.
 //!
 //! That plugin puts its qdiscs on the node's end of the veth pair, which the datapath's redirects
-//! bypass. So the same limits are also set inside the pod, where every packet passes (ADR 306).
+//! bypass. So the same limits are also set inside the pod, where every packet passes. Earliest
+//! departure times in the programs would need the `fq` qdisc on each uplink, and not cover incoming
+//! packets.
 
 use std::path::Path;
 use std::{fs, io};

@@ -1,4 +1,4 @@
-//! The host paths that published manifests name, and where this node has them (ADR 306).
+//! The host paths that published manifests name, and where this node has them.
 
 use std::path::{Path, PathBuf};
 

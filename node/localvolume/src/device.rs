@@ -1,4 +1,5 @@
-//! Volumes of the mode `Block`: files whose loop devices the pods use.
+//! Volumes of the mode `Block`: files whose loop devices the pods use. They are preallocated,
+//! because writes to a sparse file fail on a full disk. LVM would need a volume group.
 
 use std::fs::{self, File};
 use std::io;

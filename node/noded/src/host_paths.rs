@@ -1,7 +1,11 @@
-//! The host paths that published manifests name (ADR 306).
+//! The host paths that published manifests name.
 //!
 //! A node that shares its machine keeps everything in its state directory, and redirects the pods'
 //! `hostPath` volumes there. With [`Options::host_paths`], it uses the machine's own directories.
+//!
+//! The runtime's paths are always redirected, because the host may run its own containerd. A mount
+//! namespace per node would need mount points on the host, and each new daemon would have to enter
+//! it. Bind mounts would leave writable submounts in a read-only mount of `/var/log`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::symlink;

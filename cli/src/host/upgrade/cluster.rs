@@ -1,4 +1,4 @@
-//! `skep upgrade --cluster`: upgrades all machines, one at a time (ADR 313).
+//! `skep upgrade --cluster`: upgrades all machines, one at a time (ADR 285).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;

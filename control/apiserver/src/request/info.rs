@@ -48,7 +48,7 @@ impl RequestInfo {
     }
 
     /// The subresource to authorize. Node volumes have their own, so that the permission does not
-    /// cover the whole kubelet API, as `nodes/proxy` does (ADR 194).
+    /// cover the whole kubelet API, as `nodes/proxy` does.
     pub(crate) fn permission(&self) -> &str {
         let subresource = self.subresource.as_deref().unwrap_or_default();
         // A name with a port may lead to another server of the node.

@@ -32,7 +32,7 @@ pub(super) fn roles() -> Vec<ClusterRole> {
     // operator does this.
     all.push(named(&["approve"], CERTIFICATES, "signers", &["kubernetes.io/kubelet-serving"]));
     all.push(rule(&["create", "delete", "update"], &["skep.io"], &["issuedcertificates"]));
-    // Nodes create and delete local volumes for the controller (ADR 194).
+    // Nodes create and delete local volumes for the controller.
     all.push(rule(&["delete", "update"], &[CORE], &["nodes/volumes"]));
     // Gateways and Ingresses (ADR 325), and the finalizers of Services in a cloud (ADR 281).
     let gateway_statuses = [
