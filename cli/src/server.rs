@@ -214,7 +214,7 @@ async fn serve(args: &Args, outside: TcpSocket, manager: Option<crate::systemd::
         skep_server::write_kubeconfig(&kubeconfig, &args.name, &server, &cas, &plane.admin().await?)
     };
     write_kubeconfigs(&plane).await?;
-    let hash = skep_server::authority_hash(&trust.borrow().ca_bundle)?;
+    let hash = skep_server::ca_hash(&trust.borrow().ca_bundle)?;
     tracing::info!(kubeconfig = %kubeconfig.display(), %server, %advertise, ca_cert_hash = hash, "control plane is up");
     if let Some(manager) = manager {
         let kubeconfig = kubeconfig.clone();

@@ -76,7 +76,7 @@ async fn answer(args: &Args) -> Result<()> {
             if *print_join_command || *print_install_command {
                 let cas = ca_bundle(&client, &args.admin.read()?).await?;
                 // There are two CAs during a rotation. Print both, so that the command stays valid.
-                let hash = skep_server::authority_hashes(&cas)?.join(" --ca-cert-hash ");
+                let hash = skep_server::ca_hashes(&cas)?.join(" --ca-cert-hash ");
                 let servers = servers(&client).await?;
                 let command = if *server { "server --join" } else { "node --server" };
                 let join = format!("{command} {servers} --token {token} --ca-cert-hash {hash}");

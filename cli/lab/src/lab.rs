@@ -145,7 +145,7 @@ impl<'a> Lab<'a> {
             let checked = turn.round.map_or_else(|| self.sites[site].check(client, target, load.is_udp()), |_| Ok(()));
             match checked.and_then(|()| self.sites[site].take_turn(client, load, target)) {
                 Ok(_) if turn.round.is_none() => {}
-                Ok(figures) => figures.iter().for_each(|(metric, unit, value)| {
+                Ok(measurements) => measurements.iter().for_each(|(metric, unit, value)| {
                     world.add_at(subject.name(), metric, *unit, &at, *value);
                 }),
                 Err(error) => {

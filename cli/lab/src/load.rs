@@ -38,7 +38,7 @@ const CLIENTS: usize = 8;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A metric, and a sample of it.
-pub(crate) type Figure = (&'static str, Unit, f64);
+pub(crate) type Measurement = (&'static str, Unit, f64);
 
 /// Where clients and servers run.
 pub(crate) trait Host: Sync {
@@ -278,7 +278,7 @@ impl Load {
     }
 
     /// The results of a turn that the client knows by itself.
-    pub(crate) fn figures(self, seen: &Seen) -> Vec<Figure> {
+    pub(crate) fn measurements(self, seen: &Seen) -> Vec<Measurement> {
         let rate = |metric| vec![(metric, Unit::PerSecond, seen.rate())];
         let quantiles = |shares: &[(&'static str, f64)]| {
             shares.iter().map(|(metric, share)| (*metric, Unit::Microseconds, seen.quantile(*share))).collect()

@@ -94,9 +94,9 @@ fn run(args: &Args) -> Result<ExitCode> {
                 None => false,
             };
             // A gate must not pass because nothing could be judged.
-            let is_judged = comparison.figures.iter().any(|figure| figure.verdict != Verdict::TooFew);
+            let is_judged = comparison.differences.iter().any(|row| row.verdict != Verdict::TooFew);
             ensure!(fail_on.is_none() || is_judged, "--fail-on needs runs with at least four samples");
-            if comparison.figures.iter().any(|figure| fails(figure.verdict)) {
+            if comparison.differences.iter().any(|row| fails(row.verdict)) {
                 return Ok(ExitCode::from(VERDICT_FAILED));
             }
         }

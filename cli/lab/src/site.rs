@@ -17,7 +17,7 @@ use crate::catalog::{self, Catalog, FIRST_PORT, PORT, Position, Protocol, Size, 
 use crate::daemon::{Daemon, Programs, Running, clean_up};
 use crate::feed::Feed;
 use crate::hosts::{FAR, Hosts, NEAR, NODE};
-use crate::load::{Figure, Load, answers, failures_during};
+use crate::load::{Load, Measurement, answers, failures_during};
 use crate::machine::{busy, ensure_memory, kernel_memory};
 use crate::programs;
 use crate::subject::{Path, Service, Subject};
@@ -136,7 +136,12 @@ impl Site {
     }
 
     /// A turn of a load, from a subject's client to a target.
-    pub(crate) fn take_turn(&self, client: (Subject, Path), load: Load, target: SocketAddrV4) -> Result<Vec<Figure>> {
+    pub(crate) fn take_turn(
+        &self,
+        client: (Subject, Path),
+        load: Load,
+        target: SocketAddrV4,
+    ) -> Result<Vec<Measurement>> {
         if load == Load::Program {
             let time = programs::time(self.hosts.cluster().context("no programs")?, client.0, target)?;
             return Ok(vec![("program_time", Unit::Nanoseconds, time.as_nanos() as f64)]);
@@ -147,16 +152,16 @@ impl Site {
             let seen = load.run(netns, target)?;
             anyhow::Ok((seen, busy()?.saturating_sub(before).as_secs_f64()))
         })?;
-        let mut figures = load.figures(&seen);
+        let mut measurements = load.measurements(&seen);
         if load == Load::NewConnections {
-            figures.push(("connection_cpu", Unit::Microseconds, busy * 1e6 / seen.count as f64));
+            measurements.push(("connection_cpu", Unit::Microseconds, busy * 1e6 / seen.count as f64));
         } else if load == Load::Packets {
             let arrived = (self.datagrams_received(client.1)? - received) as f64;
             ensure!(arrived > 0.0, "no packet arrived");
-            figures.push(("packets", Unit::PerSecond, arrived / seen.took.as_secs_f64()));
-            figures.push(("packet_cpu", Unit::Nanoseconds, busy * 1e9 / arrived));
+            measurements.push(("packets", Unit::PerSecond, arrived / seen.took.as_secs_f64()));
+            measurements.push(("packet_cpu", Unit::Nanoseconds, busy * 1e9 / arrived));
         }
-        Ok(figures)
+        Ok(measurements)
     }
 
     /// Whether a target answers.

@@ -81,7 +81,7 @@ pub(super) async fn run(args: &Args, admin: &Admin) -> Result<ExitCode> {
         }
         status = advance(args, admin, status).await?;
     }
-    let hash = skep_server::authority_hash(&cluster_trust(&admin.client().await?).await?.ca_bundle)?;
+    let hash = skep_server::ca_hash(&cluster_trust(&admin.client().await?).await?.ca_bundle)?;
     println!("Rotated the CAs and the service account key. Join commands now need --ca-cert-hash {hash}");
     println!("Back up a server's pki directory again.");
     if !status.offline_nodes.is_empty() {

@@ -54,7 +54,7 @@ pub(super) fn rows(rows: &[v1::PolicyRow]) -> Text {
 
 pub(super) fn identities(rows: &[v1::Identity]) -> Text {
     let row =
-        |one: &v1::Identity| vec![one.address.clone(), one.id.to_string(), or_dash(&one.policed), one.labels.clone()];
+        |one: &v1::Identity| vec![one.address.clone(), one.id.to_string(), or_dash(&one.enforced), one.labels.clone()];
     table(&["ADDRESS", "ID", "ENFORCED", "LABELS"], rows.iter().map(row))
 }
 

@@ -18,11 +18,11 @@ pub(crate) const FRONT_PROXY: &str = "front-proxy-client";
 ///
 /// # Errors
 /// A ConfigMap cannot be read or written.
-pub(crate) async fn publish(client: &Client, server: &str, authority_pem: &str, front_proxy_pem: &str) -> Result<()> {
-    let info = json!({"kubeconfig": cluster_only(server, authority_pem)?});
+pub(crate) async fn publish(client: &Client, server: &str, ca_pem: &str, front_proxy_pem: &str) -> Result<()> {
+    let info = json!({"kubeconfig": cluster_only(server, ca_pem)?});
     write_map(client, "kube-public", "cluster-info", info).await?;
     let trust = json!({
-        "client-ca-file": authority_pem,
+        "client-ca-file": ca_pem,
         "requestheader-client-ca-file": front_proxy_pem,
         "requestheader-allowed-names": json!([FRONT_PROXY]).to_string(),
         "requestheader-username-headers": json!(["X-Remote-User"]).to_string(),
@@ -55,12 +55,12 @@ async fn write_map(client: &Client, namespace: &str, name: &str, data: Value) ->
     Ok(())
 }
 
-/// The [`authority_hash`] of each certificate in a PEM bundle.
+/// The [`ca_hash`] of each certificate in a PEM bundle.
 ///
 /// # Errors
 /// A block is not a certificate.
-pub fn authority_hashes(bundle_pem: &str) -> Result<Vec<String>> {
-    certificates(bundle_pem).map(|block| authority_hash(&encode(&block))).collect()
+pub fn ca_hashes(bundle_pem: &str) -> Result<Vec<String>> {
+    certificates(bundle_pem).map(|block| ca_hash(&encode(&block))).collect()
 }
 
 /// The hash of the first CA's public key, in `kubeadm`'s format: `sha256:` and 64 hexadecimal
@@ -68,7 +68,7 @@ pub fn authority_hashes(bundle_pem: &str) -> Result<Vec<String>> {
 ///
 /// # Errors
 /// The text is not a certificate.
-pub fn authority_hash(pem: &str) -> Result<String> {
+pub fn ca_hash(pem: &str) -> Result<String> {
     let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).context("CA certificate is not PEM")?;
     let (_, certificate) = X509Certificate::from_der(&block.contents).context("parse CA certificate")?;
     Ok(format!("sha256:{}", skep_https::sha256_hex(certificate.public_key().raw)))

@@ -11,12 +11,12 @@ use yasna::Tag;
 use crate::pki::{self, Identity, write_private};
 
 /// A kubeconfig with the cluster and without a user.
-pub(crate) fn cluster_only(server: &str, authority_pem: &str) -> Result<String> {
+pub(crate) fn cluster_only(server: &str, ca_pem: &str) -> Result<String> {
     let config = json!({
         "apiVersion": "v1",
         "kind": "Config",
         "clusters": [{
-            "name": "", "cluster": {"server": server, "certificate-authority-data": STANDARD.encode(authority_pem)},
+            "name": "", "cluster": {"server": server, "certificate-authority-data": STANDARD.encode(ca_pem)},
         }],
         "contexts": null,
         "users": null,
@@ -30,25 +30,19 @@ pub(crate) fn cluster_only(server: &str, authority_pem: &str) -> Result<String> 
 ///
 /// # Errors
 /// The file cannot be written, or [`kubeconfig`] fails.
-pub fn write_kubeconfig(
-    path: &Path,
-    cluster: &str,
-    server: &str,
-    authority_pem: &str,
-    identity: &Identity,
-) -> Result<()> {
-    write_private(path, &kubeconfig(cluster, server, authority_pem, identity)?)
+pub fn write_kubeconfig(path: &Path, cluster: &str, server: &str, ca_pem: &str, identity: &Identity) -> Result<()> {
+    write_private(path, &kubeconfig(cluster, server, ca_pem, identity)?)
 }
 
 /// The text that [`write_kubeconfig`] writes.
 ///
 /// # Errors
 /// The identity's key is not an elliptic curve key in PKCS#8.
-pub fn kubeconfig(cluster: &str, server: &str, authority_pem: &str, identity: &Identity) -> Result<String> {
+pub fn kubeconfig(cluster: &str, server: &str, ca_pem: &str, identity: &Identity) -> Result<String> {
     let config = json!({
         "apiVersion": "v1",
         "kind": "Config",
-        "clusters": [{"name": cluster, "cluster": {"server": server, "certificate-authority-data": STANDARD.encode(authority_pem)}}],
+        "clusters": [{"name": cluster, "cluster": {"server": server, "certificate-authority-data": STANDARD.encode(ca_pem)}}],
         "users": [{"name": cluster, "user": {
             "client-certificate-data": STANDARD.encode(&identity.certificate_pem),
             "client-key-data": STANDARD.encode(sec1(&identity.key_pem)?),

@@ -62,7 +62,7 @@ use self::store::ClusterStore;
 use self::workers::{Threads, Workers};
 
 pub use credentials::{request_user, revoke_certificate};
-pub use discovery::{authority_hash, authority_hashes};
+pub use discovery::{ca_hash, ca_hashes};
 pub use kubeconfig::{kubeconfig, write_kubeconfig};
 pub use membership::{ServerEntry, has_joined, join, list_servers, remove_server};
 pub use pki::{Identity, Phase, Version};

@@ -160,8 +160,8 @@ async fn claim(store: &impl Storage, state_dir: &Path, pki: &Pki) -> Result<()> 
         success,
         failure: Vec::new(),
     };
-    let put = owner_update(discovery::authority_hash(&bundle)?);
-    let hashes = discovery::authority_hashes(&bundle)?;
+    let put = owner_update(discovery::ca_hash(&bundle)?);
+    let hashes = discovery::ca_hashes(&bundle)?;
     let is_own = hashes.into_iter().map(|own| when(CompareTarget::Value(own.into()), Vec::new()));
     // The final attempts cover a race with another server that has the same keys.
     for attempt in is_own.clone().chain([when(CompareTarget::Version(0), vec![put])]).chain(is_own).collect::<Vec<_>>()

@@ -1,4 +1,4 @@
-//! Domain names as peers of policies: the addresses that pods have resolved (ADR 321).
+//! Domain names as peers of policies: the addresses that pods have resolved.
 
 use crate::{Ip, Name};
 

@@ -7,7 +7,7 @@ pub const CT_PRESENT: u32 = 1 << 0;
 /// The first end in the key opened the flow.
 pub const CT_ORIGIN_LOW: u32 = 1 << 1;
 /// The other end has replied.
-pub const CT_ANSWERED: u32 = 1 << 2;
+pub const CT_SEEN_REPLY: u32 = 1 << 2;
 /// TCP: the end that is first in the key sent FIN.
 pub const CT_FIN_LOW: u32 = 1 << 3;
 /// TCP: the end that is second in the key sent FIN.

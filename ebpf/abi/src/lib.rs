@@ -14,7 +14,6 @@ mod config;
 mod domain;
 mod endpoint;
 mod event;
-mod figures;
 mod flow;
 mod ip;
 mod ipcache;
@@ -27,6 +26,7 @@ mod origin;
 mod policy;
 mod route;
 mod service;
+mod stats;
 
 pub use affinity::{Affinity, AffinityKey};
 pub use announce::{Announced, AnnouncedKey, Egress};
@@ -43,19 +43,18 @@ pub use event::{
     REASON_RESET, REASON_UNANSWERED, REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, RECENT_GAP_ROW,
     RECENT_PER_MINUTE_MAX, Recent, RecentKey, WATCHED_SERVICES_MAX, WATCHES_MAX, reason_name,
 };
-pub use figures::{LATENCY_BUCKETS, RuleKey, ServiceFigures, latency_floor_us};
 pub use flow::{
-    CT_ANSWERED, CT_DENIED, CT_FIN_HIGH, CT_FIN_LOW, CT_ORIGIN_LOW, CT_PRESENT, CT_RESET, CT_SHARE_MAX, CT_WAYS, Ct,
+    CT_DENIED, CT_FIN_HIGH, CT_FIN_LOW, CT_ORIGIN_LOW, CT_PRESENT, CT_RESET, CT_SEEN_REPLY, CT_SHARE_MAX, CT_WAYS, Ct,
     CtBucket, CtKey,
 };
 pub use ip::Ip;
 pub use ipcache::{OVERLAY_VNI, PrefixKey, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL, Remote, TUNNEL_MAC, TUNNEL_PORT};
 pub use map::{
     ABI_VERSION, AFFINITY, ANNOUNCED, ATTEMPTS, BACKENDS, BLOCKS, CAPTURE, CAPTURE_FILTER, CONFIG, CONNECTIONS, CT,
-    CT_CACHE, CT_SHARE, DOMAINS, EGRESS, ENDPOINTS, F_MMAPABLE, F_NO_PREALLOC, FIGURES, FLOW_EVENTS, FRAGMENTS,
-    GENERATIONS, IDENTITIES, IPCACHE, LINKS, LOGS, MAGLEV, MAPS, METRICS, MapKind, MapSpec, NAMES, NAT, NODE_ADDRS,
-    PACKETS, POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, RECENT, RECENT_RATES, RESOLVED, ROUTE_MTU,
-    SOCK_ORIGIN, SOURCES, SUSPECTS, SVC, TURNS, UDP_ORIGIN, WATCHES, size,
+    CT_CACHE, CT_SHARE, DOMAINS, EGRESS, ENDPOINTS, F_MMAPABLE, F_NO_PREALLOC, FLOW_EVENTS, FRAGMENTS, GENERATIONS,
+    IDENTITIES, IPCACHE, LINKS, LOGS, MAGLEV, MAPS, METRICS, MapKind, MapSpec, NAMES, NAT, NODE_ADDRS, PACKETS,
+    POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, RECENT, RECENT_RATES, RESOLVED, ROUTE_MTU,
+    SOCK_ORIGIN, SOURCES, SUSPECTS, SVC, SVC_STATS, TURNS, UDP_ORIGIN, WATCHES, size,
 };
 pub use metric::{Counter, Metric};
 pub use name::{NAME_ENDPOINT, NAME_LEN_MAX, NAME_NODE, NAME_POLICY, NAME_SERVICE, Name, NameKey};
@@ -76,6 +75,7 @@ pub use service::{
     SVC_REMOTE_ONLY, SVC_RESET, SVC_ROUND_ROBIN, SVC_SOURCE_HASH, SVC_SOURCES, SVC_TWO_SCOPES, Source, SourcePrefix,
     Svc, SvcKey,
 };
+pub use stats::{LATENCY_BUCKETS, RuleKey, ServiceStats, latency_floor_us};
 
 macro_rules! layout {
     ($($type:ty = $size:literal),+ $(,)?) => {
@@ -96,7 +96,7 @@ layout! {
     FlowWatch = 112,
     RecentKey = 48,
     Recent = 16,
-    ServiceFigures = 216,
+    ServiceStats = 216,
     RuleKey = 8,
     AffinityKey = 20,
     Affinity = 32,

@@ -4,7 +4,7 @@ use crate::{
     Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockPrefix, CT_WAYS, Capture,
     Config, Counter, Ct, CtBucket, CtKey, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow,
     Metric, Name, NameKey, NatFlow, NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey,
-    Recent, RecentKey, Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, ServiceFigures, SockOrigin, SourcePrefix,
+    Recent, RecentKey, Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, ServiceStats, SockOrigin, SourcePrefix,
     Svc, SvcKey, UdpOriginKey, Versioned, WATCHES_MAX,
 };
 
@@ -78,8 +78,8 @@ pub mod size {
     pub const CT_SHARE: usize = 8_192;
     /// `FRAGMENTS`.
     pub const FRAGMENTS: usize = 8_192;
-    /// `FIGURES`: services that have clients on this node.
-    pub const FIGURES: usize = 65_536;
+    /// `SVC_STATS`: services that have clients on this node.
+    pub const SVC_STATS: usize = 65_536;
     /// `POLICY_HITS`.
     pub const POLICY_HITS: usize = 65_536;
     /// `FLOW_EVENTS`, in bytes: some 13,000 events.
@@ -235,7 +235,8 @@ pub const CONFIG: MapSpec = map::<u32, Config>("CONFIG", MapKind::Array, 0, 1);
 /// Counters.
 pub const METRICS: MapSpec = map::<u32, Counter>("METRICS", MapKind::PerCpuArray, 0, Metric::ROWS as usize);
 /// Service stats, by id.
-pub const FIGURES: MapSpec = map::<u32, ServiceFigures>("FIGURES", MapKind::PerCpuHash, F_NO_PREALLOC, size::FIGURES);
+pub const SVC_STATS: MapSpec =
+    map::<u32, ServiceStats>("SVC_STATS", MapKind::PerCpuHash, F_NO_PREALLOC, size::SVC_STATS);
 /// Hit counters of policy rules.
 pub const POLICY_HITS: MapSpec =
     map::<RuleKey, u64>("POLICY_HITS", MapKind::PerCpuHash, F_NO_PREALLOC, size::POLICY_HITS);
@@ -301,7 +302,7 @@ pub const MAPS: [MapSpec; 45] = [
     CT_CACHE,
     CT_SHARE,
     FRAGMENTS,
-    FIGURES,
+    SVC_STATS,
     POLICY_HITS,
     WATCHES,
     FLOW_EVENTS,

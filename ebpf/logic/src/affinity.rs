@@ -9,24 +9,24 @@ const NS_PER_S: u64 = 1_000_000_000;
 /// Like [`crate::choose`], but a client keeps the backend that it had within the affinity's
 /// timeout.
 #[inline(always)]
-pub fn choose_affine<T: Tables>(tables: &T, key: &SvcKey, head: Svc, client: Ip) -> Choice {
-    choose_for(tables, key, head, client, Previous::default())
+pub fn choose_affine<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, client: Ip) -> Choice {
+    choose_for(tables, key, frontend, client, Previous::default())
 }
 
 /// Whether selection is deterministic for this client, so that a connection without an entry gets
 /// the same backend again: there is only one backend, or Maglev or session affinity decides.
 #[inline(always)]
-pub fn is_certain<T: Tables>(tables: &T, head: &Svc, client: &Ip) -> bool {
-    let held = AffinityKey { client: *client, service: head.service };
-    usable(head) <= 1
-        || (head.slots != 0 && tables.flow_hash().is_some())
-        || (head.affinity_timeout_s != 0 && tables.affinity(&held).is_some())
+pub fn is_certain<T: Tables>(tables: &T, frontend: &Svc, client: &Ip) -> bool {
+    let held = AffinityKey { client: *client, service: frontend.service };
+    usable(frontend) <= 1
+        || (frontend.slots != 0 && tables.flow_hash().is_some())
+        || (frontend.affinity_timeout_s != 0 && tables.affinity(&held).is_some())
 }
 
 /// Chooses the flow's previous backend, or else by the client's affinity.
 #[inline(always)]
-pub fn choose_for<T: Tables>(tables: &T, key: &SvcKey, head: Svc, client: Ip, last: Previous) -> Choice {
-    let mut picked = Selected { head, ..Selected::default() };
+pub fn choose_for<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, client: Ip, last: Previous) -> Choice {
+    let mut picked = Selected { frontend, ..Selected::default() };
     pick(tables, key, &mut picked, &client, last).with(picked)
 }
 
@@ -35,12 +35,12 @@ pub fn choose_for<T: Tables>(tables: &T, key: &SvcKey, head: Svc, client: Ip, la
 pub fn pick<T: Tables>(tables: &T, key: &SvcKey, picked: &mut Selected, client: &Ip, mut last: Previous) -> Selection {
     // A UDP flow may be a connection, as with QUIC, and stays with a terminating backend. With
     // other protocols, only the first packet of a connection gets here.
-    let count = if last.known && key.proto == PROTO_UDP { listed(&picked.head) } else { usable(&picked.head) };
-    let timeout_s = picked.head.affinity_timeout_s;
+    let count = if last.known && key.proto == PROTO_UDP { listed(&picked.frontend) } else { usable(&picked.frontend) };
+    let timeout_s = picked.frontend.affinity_timeout_s;
     if timeout_s == 0 {
         return pick_near(tables, key, picked, &last, count);
     }
-    let held = AffinityKey { client: *client, service: picked.head.service };
+    let held = AffinityKey { client: *client, service: picked.frontend.service };
     let now_ns = tables.now_ns();
     if !last.known
         && let Some(had) = tables.affinity(&held)
@@ -50,7 +50,7 @@ pub fn pick<T: Tables>(tables: &T, key: &SvcKey, picked: &mut Selected, client: 
     }
     let drawn = pick_near(tables, key, picked, &last, count);
     // A draining flow must not replace the backend of the client's new flows.
-    if drawn == Selection::Backend && picked.row.wrapping_sub(picked.head.base) < usable(&picked.head) {
+    if drawn == Selection::Backend && picked.row.wrapping_sub(picked.frontend.base) < usable(&picked.frontend) {
         let Selected { backend, row, .. } = picked;
         let last = Affinity { used_ns: now_ns, addr: backend.addr, port: backend.port, pad: [0; 2], row: *row };
         tables.keep_affinity(&held, &last);

@@ -44,27 +44,27 @@ pub trait Tables {
     /// [`find_previous`]; tables may override it with a function that the verifier checks
     /// separately.
     #[inline(always)]
-    fn find_previous(&self, head: &Svc, last: &Previous) -> Option<u32>
+    fn find_previous(&self, frontend: &Svc, last: &Previous) -> Option<u32>
     where
         Self: Sized,
     {
-        find_previous(self, head, last)
+        find_previous(self, frontend, last)
     }
     /// [`place`], likewise.
     #[inline(always)]
-    fn place(&self, head: &Svc) -> u32
+    fn place(&self, frontend: &Svc) -> u32
     where
         Self: Sized,
     {
-        place(self, head)
+        place(self, frontend)
     }
     /// [`less_loaded`], likewise.
     #[inline(always)]
-    fn less_loaded(&self, head: &Svc, first: u32) -> u32
+    fn less_loaded(&self, frontend: &Svc, first: u32) -> u32
     where
         Self: Sized,
     {
-        less_loaded(self, head, first)
+        less_loaded(self, frontend, first)
     }
     /// [`select`], likewise.
     #[inline(always)]
@@ -110,8 +110,8 @@ impl Selection {
         match self {
             Self::Backend => Choice::Backend(picked),
             Self::NotService => Choice::NotService,
-            Self::NoBackend => Choice::NoBackend(picked.head),
-            Self::Raced => Choice::Raced(picked.head),
+            Self::NoBackend => Choice::NoBackend(picked.frontend),
+            Self::Raced => Choice::Raced(picked.frontend),
         }
     }
 }
@@ -120,7 +120,7 @@ impl Selection {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Selected {
     /// The service frontend.
-    pub head: Svc,
+    pub frontend: Svc,
     /// The row.
     pub row: u32,
     /// The row's content.
@@ -130,19 +130,19 @@ pub struct Selected {
 /// The service at an address and port: by the service's own address, or by a node port.
 #[inline(always)]
 pub fn lookup<T: Tables>(tables: &T, addr: Ip, port: Be16, proto: u8) -> Option<(SvcKey, Svc)> {
-    let (mut key, mut head) = (SvcKey { addr, port, proto, scope: SCOPE_EXTERNAL }, Svc::default());
-    find(tables, &mut key, &mut head).then_some((key, head))
+    let (mut key, mut frontend) = (SvcKey { addr, port, proto, scope: SCOPE_EXTERNAL }, Svc::default());
+    find(tables, &mut key, &mut frontend).then_some((key, frontend))
 }
 
 /// As [`lookup`], in place. `key` has the destination, and [`SCOPE_EXTERNAL`].
 #[inline(always)]
-pub fn find<T: Tables>(tables: &T, key: &mut SvcKey, head: &mut Svc) -> bool {
+pub fn find<T: Tables>(tables: &T, key: &mut SvcKey, frontend: &mut Svc) -> bool {
     // Each network namespace has its own loopback, and only the node's serves node ports.
     if key.addr.is_loopback() && !tables.is_node_address(&key.addr) {
         return false;
     }
     if let Some(found) = tables.service(key) {
-        *head = found;
+        *frontend = found;
     } else {
         let (min, max) = tables.node_ports();
         if key.port.get() < min || key.port.get() > max || !tables.is_node_address(&key.addr) {
@@ -150,20 +150,20 @@ pub fn find<T: Tables>(tables: &T, key: &mut SvcKey, head: &mut Svc) -> bool {
         }
         key.addr = key.addr.any();
         let Some(found) = tables.service(key) else { return false };
-        *head = found;
+        *frontend = found;
     }
-    if head.flags & SVC_TWO_SCOPES != 0 && tables.is_inside() {
-        find_internal(tables, key, head);
+    if frontend.flags & SVC_TWO_SCOPES != 0 && tables.is_inside() {
+        find_internal(tables, key, frontend);
     }
     true
 }
 
 /// Replaces a frontend that [`find`] has found by the one for clients inside the cluster.
 #[inline(always)]
-pub fn find_internal<T: Tables>(tables: &T, key: &mut SvcKey, head: &mut Svc) {
+pub fn find_internal<T: Tables>(tables: &T, key: &mut SvcKey, frontend: &mut Svc) {
     key.scope = SCOPE_INTERNAL;
     match tables.service(key) {
-        Some(found) => *head = found,
+        Some(found) => *frontend = found,
         // While both entries are being written, only one may exist.
         None => key.scope = SCOPE_EXTERNAL,
     }
@@ -178,15 +178,15 @@ pub fn is_service_address<T: Tables>(tables: &T, addr: Ip) -> bool {
 /// Chooses one of the active backends, by the service's algorithm. If none is active, it chooses
 /// a terminating one.
 #[inline(always)]
-pub fn choose<T: Tables>(tables: &T, key: &SvcKey, head: Svc) -> Choice {
-    choose_near(tables, key, head, &Previous::default())
+pub fn choose<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc) -> Choice {
+    choose_near(tables, key, frontend, &Previous::default())
 }
 
 /// Like [`choose`], but keeps the backend `last` of row `row` while the service lists it. For
 /// datagrams of a socket, and packets of a flow.
 #[inline(always)]
-pub fn choose_sticky<T: Tables>(tables: &T, key: &SvcKey, head: Svc, last: (Ip, Be16), row: u32) -> Choice {
-    choose_near(tables, key, head, &Previous { known: true, addr: last.0, port: last.1, row })
+pub fn choose_sticky<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, last: (Ip, Be16), row: u32) -> Choice {
+    choose_near(tables, key, frontend, &Previous { known: true, addr: last.0, port: last.1, row })
 }
 
 /// The previous backend of a flow or client, if any.
@@ -211,9 +211,9 @@ impl Previous {
 
 /// [`choose_sticky`] if there is a previous backend, and else [`choose`].
 #[inline(always)]
-fn choose_near<T: Tables>(tables: &T, key: &SvcKey, head: Svc, last: &Previous) -> Choice {
-    let mut picked = Selected { head, ..Selected::default() };
-    pick_near(tables, key, &mut picked, last, listed(&head)).with(picked)
+fn choose_near<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, last: &Previous) -> Choice {
+    let mut picked = Selected { frontend, ..Selected::default() };
+    pick_near(tables, key, &mut picked, last, listed(&frontend)).with(picked)
 }
 
 /// As [`choose_near`], in place: `picked` has the service. The previous backend stays only if it is
@@ -227,10 +227,10 @@ pub(crate) fn pick_near<T: Tables>(
     count: u32,
 ) -> Selection {
     if last.known
-        && let Some(row) = tables.find_previous(&picked.head, last)
-        && row.wrapping_sub(picked.head.base) < count
+        && let Some(row) = tables.find_previous(&picked.frontend, last)
+        && row.wrapping_sub(picked.frontend.base) < count
         && let Some(backend) = tables.backend(row)
-        && is_same(&backend, &last.of(picked.head.service))
+        && is_same(&backend, &last.of(picked.frontend.service))
     {
         (picked.row, picked.backend) = (row, backend);
         return Selection::Backend;
@@ -240,19 +240,19 @@ pub(crate) fn pick_near<T: Tables>(
 
 /// The row of the previous backend; `None` if the service no longer lists it.
 #[inline(always)]
-pub fn find_previous<T: Tables>(tables: &T, head: &Svc, last: &Previous) -> Option<u32> {
-    if is_in_place(tables, head, last) {
+pub fn find_previous<T: Tables>(tables: &T, frontend: &Svc, last: &Previous) -> Option<u32> {
+    if is_in_place(tables, frontend, last) {
         return Some(last.row);
     }
     // The list was replaced, and the backend may be in another row.
-    tables.find(head.base, listed(head), &last.of(head.service))
+    tables.find(frontend.base, listed(frontend), &last.of(frontend.service))
 }
 
 /// Whether the previous backend is still in the same row.
 #[inline(always)]
-pub fn is_in_place<T: Tables>(tables: &T, head: &Svc, last: &Previous) -> bool {
-    last.row.wrapping_sub(head.base) < listed(head)
-        && tables.backend(last.row).is_some_and(|backend| is_same(&backend, &last.of(head.service)))
+pub fn is_in_place<T: Tables>(tables: &T, frontend: &Svc, last: &Previous) -> bool {
+    last.row.wrapping_sub(frontend.base) < listed(frontend)
+        && tables.backend(last.row).is_some_and(|backend| is_same(&backend, &last.of(frontend.service)))
 }
 
 /// Chooses a backend of the service in `picked`, by its algorithm. If the service changed
@@ -260,23 +260,24 @@ pub fn is_in_place<T: Tables>(tables: &T, head: &Svc, last: &Previous) -> bool {
 #[inline(always)]
 pub fn select<T: Tables>(tables: &T, key: &SvcKey, picked: &mut Selected) -> Selection {
     for _ in 0..ATTEMPTS {
-        let head = &picked.head;
-        if usable(head) == 0 {
+        let frontend = &picked.frontend;
+        if usable(frontend) == 0 {
             return Selection::NoBackend;
         }
-        let mut offset = if is_uniform(head) { scale(tables.random(), usable(head)) } else { tables.place(head) };
-        if head.flags & SVC_LEAST_CONNECTIONS != 0 {
-            offset = tables.less_loaded(head, offset);
+        let mut offset =
+            if is_uniform(frontend) { scale(tables.random(), usable(frontend)) } else { tables.place(frontend) };
+        if frontend.flags & SVC_LEAST_CONNECTIONS != 0 {
+            offset = tables.less_loaded(frontend, offset);
         }
-        picked.row = head.base.wrapping_add(offset);
+        picked.row = frontend.base.wrapping_add(offset);
         if let Some(backend) = tables.backend(picked.row)
-            && backend.service == head.service
+            && backend.service == frontend.service
         {
             picked.backend = backend;
             return Selection::Backend;
         }
         match tables.service(key) {
-            Some(next) => picked.head = next,
+            Some(next) => picked.frontend = next,
             None => return Selection::NotService,
         }
     }
@@ -291,14 +292,14 @@ pub fn is_same(a: &Backend, b: &Backend) -> bool {
 
 /// The number of backends that take new flows. They are the first of the list.
 #[inline(always)]
-pub(crate) fn usable(head: &Svc) -> u32 {
-    if head.active > 0 { head.active } else { head.terminating }
+pub(crate) fn usable(frontend: &Svc) -> u32 {
+    if frontend.active > 0 { frontend.active } else { frontend.terminating }
 }
 
 /// The number of backends that keep their flows.
 #[inline(always)]
-pub(crate) fn listed(head: &Svc) -> u32 {
-    head.active.wrapping_add(head.terminating)
+pub(crate) fn listed(frontend: &Svc) -> u32 {
+    frontend.active.wrapping_add(frontend.terminating)
 }
 
 #[cfg(test)]

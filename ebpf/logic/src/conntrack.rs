@@ -1,7 +1,7 @@
 //! Connection tracking: flow states, timeouts, and which table holds an entry.
 
 use skep_abi::{
-    CT_ANSWERED, CT_DENIED, CT_FIN_HIGH, CT_FIN_LOW, CT_ORIGIN_LOW, CT_PRESENT, CT_RESET, CT_SHARE_MAX, CT_WAYS, Ct,
+    CT_DENIED, CT_FIN_HIGH, CT_FIN_LOW, CT_ORIGIN_LOW, CT_PRESENT, CT_RESET, CT_SEEN_REPLY, CT_SHARE_MAX, CT_WAYS, Ct,
     CtBucket, CtKey, PROTO_TCP, PolicyEpoch,
 };
 
@@ -126,7 +126,7 @@ pub const fn timeout_s(proto: u8, flags: u32) -> u32 {
         DATAGRAM_TIMEOUT_S
     } else if is_closing(flags) {
         CLOSING_TIMEOUT_S
-    } else if flags & (CT_ANSWERED | CT_DENIED) == CT_ANSWERED {
+    } else if flags & (CT_SEEN_REPLY | CT_DENIED) == CT_SEEN_REPLY {
         ESTABLISHED_TIMEOUT_S
     } else {
         SYN_TIMEOUT_S
@@ -150,7 +150,7 @@ pub const fn is_closing(flags: u32) -> bool {
 /// Whether the connection is established. Only then is its entry moved to `CT` when it is evicted.
 #[inline(always)]
 pub const fn is_established(flags: u32) -> bool {
-    flags & CT_ANSWERED != 0 && flags & CT_DENIED == 0 && !is_closing(flags)
+    flags & CT_SEEN_REPLY != 0 && flags & CT_DENIED == 0 && !is_closing(flags)
 }
 
 /// A new entry for the flow of a packet, which the packet's source has opened or else its
@@ -166,7 +166,7 @@ pub(crate) fn open(flow: &Flow, from_low: bool, by_source: bool, owner: u32, gen
 #[inline(always)]
 pub(crate) fn advance(mut flags: u32, flow: &Flow, from_low: bool) -> u32 {
     if !is_from_origin(flags, from_low) {
-        flags |= CT_ANSWERED;
+        flags |= CT_SEEN_REPLY;
     }
     if flow.proto == PROTO_TCP {
         if flow.tcp_flags & TCP_RST != 0 {

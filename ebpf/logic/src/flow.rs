@@ -80,10 +80,10 @@ impl Flow {
     #[inline(always)]
     fn read_transport<P: Packet + ?Sized>(&mut self, packet: &P, l4: usize) -> Result<(), Malformed> {
         if self.proto == PROTO_TCP {
-            let head = packet.peek::<14>(l4).ok_or(Malformed)?;
-            self.src_port = Be16::from_bytes([head[0], head[1]]);
-            self.dst_port = Be16::from_bytes([head[2], head[3]]);
-            self.tcp_flags = head[13];
+            let header = packet.peek::<14>(l4).ok_or(Malformed)?;
+            self.src_port = Be16::from_bytes([header[0], header[1]]);
+            self.dst_port = Be16::from_bytes([header[2], header[3]]);
+            self.tcp_flags = header[13];
         } else if has_ports(self.proto) {
             let [a, b, c, d] = packet.peek::<4>(l4).ok_or(Malformed)?;
             self.src_port = Be16::from_bytes([a, b]);

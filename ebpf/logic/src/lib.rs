@@ -20,11 +20,11 @@ mod nat;
 mod neighbour;
 mod packet;
 mod policy;
-mod relay;
 mod reply;
 mod sctp;
 mod verdict_cache;
 mod watch;
+mod xdp;
 
 pub use affinity::{choose_affine, choose_for, is_certain, pick};
 pub use attempt::{attempt_slot, note_answer, note_attempt};
@@ -54,8 +54,8 @@ pub use policy::{
     End, Policies, Search, Verdict, allows, enforce, evaluate, evaluate_direction, is_enforced, is_related,
     passes_by_cache,
 };
-pub use relay::{RELAY_V4_LEN, RELAY_V6_LEN, Relayed};
 pub use reply::{Cause, REPLY_MAX, REPLY_MIN, Reply, refusal};
 pub use sctp::{crc32c_multiply, update_crc32c};
 pub use verdict_cache::{CachedVerdict, VERDICT_CACHE_ROWS};
 pub use watch::{is_wanted, latency_bucket};
+pub use xdp::{XDP_V4_LEN, XDP_V6_LEN, XdpPacket};

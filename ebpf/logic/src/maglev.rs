@@ -23,14 +23,14 @@ pub fn flow_hash(key: &SvcKey, client: &Ip, port: Be16) -> u32 {
 
 /// Whether a client's backend is chosen by a hash. `inside` is for clients inside the cluster.
 #[inline(always)]
-pub const fn is_hashed(head: &Svc, inside: bool) -> bool {
-    head.slots != 0 && head.flags & if inside { SVC_SOURCE_HASH } else { SVC_SOURCE_HASH | SVC_MAGLEV } != 0
+pub const fn is_hashed(frontend: &Svc, inside: bool) -> bool {
+    frontend.slots != 0 && frontend.flags & if inside { SVC_SOURCE_HASH } else { SVC_SOURCE_HASH | SVC_MAGLEV } != 0
 }
 
 /// The port for [`flow_hash`].
 #[inline(always)]
-pub const fn hashed_port(head: &Svc, port: Be16) -> Be16 {
-    if head.affinity_timeout_s == 0 && head.flags & SVC_SOURCE_HASH == 0 { port } else { Be16::new(0) }
+pub const fn hashed_port(frontend: &Svc, port: Be16) -> Be16 {
+    if frontend.affinity_timeout_s == 0 && frontend.flags & SVC_SOURCE_HASH == 0 { port } else { Be16::new(0) }
 }
 
 /// Hash of a socket, whose `client` is its network namespace's cookie. Cookies repeat on every

@@ -43,15 +43,15 @@ impl Solicitation {
     /// Reads a frame; `false` if it is something else, or the announcement of another host.
     #[inline(always)]
     pub fn read<P: Packet + ?Sized>(&mut self, packet: &P) -> bool {
-        let Some(head) = packet.load::<10>(ETH_LEN - 2) else { return false };
-        if head == ARP_REQUEST {
+        let Some(header) = packet.load::<10>(ETH_LEN - 2) else { return false };
+        if header == ARP_REQUEST {
             let (Some(source), Some(target)) = (packet.load(ETH_LEN + 14), packet.load(ETH_LEN + 24)) else {
                 return false;
             };
             (self.source, self.target) = (Ip::from_v4(Ip4(source)), Ip::from_v4(Ip4(target)));
             return source != target && packet.read(ETH_LEN + 8, &mut self.source_mac);
         }
-        matches!(head, [0x86, 0xdd, _, _, _, _, _, _, PROTO_ICMPV6, ON_LINK_HOPS])
+        matches!(header, [0x86, 0xdd, _, _, _, _, _, _, PROTO_ICMPV6, ON_LINK_HOPS])
             && packet.load(ICMP) == Some(SOLICITATION)
             && packet.read(6, &mut self.source_mac)
             && packet.read(ETH_LEN + 8, &mut self.source.0)

@@ -77,22 +77,22 @@ pub fn refusal<P: Packet + ?Sized>(
 #[inline(never)]
 fn reset<P: Packet + ?Sized>(packet: &P, frame: &Frame, reply: &mut Reply) -> Result<(), Malformed> {
     let ip = &frame.ip;
-    let head = packet.load::<14>(ip.l4).ok_or(Malformed)?;
-    let flags = head[13];
+    let header = packet.load::<14>(ip.l4).ok_or(Malformed)?;
+    let flags = header[13];
     if flags & TCP_RST != 0 {
         return Ok(());
     }
-    let (mut seq, mut ack, mut out) = ([head[8], head[9], head[10], head[11]], [0; 4], TCP_RST);
+    let (mut seq, mut ack, mut out) = ([header[8], header[9], header[10], header[11]], [0; 4], TCP_RST);
     if flags & TCP_ACK == 0 {
         let [high, low] = packet.load::<2>(ETH_LEN + if ip.v4 { 2 } else { 4 }).ok_or(Malformed)?;
         let len = u32::from(u16::from_be_bytes([high, low])) + if ip.v4 { 0 } else { V6_LEN as u32 };
-        let headers = (ip.l4 - ETH_LEN) as u32 + u32::from(head[12] >> 4) * 4;
+        let headers = (ip.l4 - ETH_LEN) as u32 + u32::from(header[12] >> 4) * 4;
         let phantom = u32::from(flags & TCP_SYN != 0) + u32::from(flags & TCP_FIN != 0);
-        let began = u32::from_be_bytes([head[4], head[5], head[6], head[7]]);
+        let began = u32::from_be_bytes([header[4], header[5], header[6], header[7]]);
         ack = began.wrapping_add(len.wrapping_sub(headers)).wrapping_add(phantom).to_be_bytes();
         (seq, out) = ([0; 4], TCP_RST | TCP_ACK);
     }
-    let ends = [head[2], head[3], head[0], head[1]];
+    let ends = [header[2], header[3], header[0], header[1]];
     if ip.v4 {
         header_v4(frame, PROTO_TCP, TCP_LEN, reply);
         segment::<{ ETH_LEN + V4_LEN }>(frame, [ends, seq, ack], out, reply);

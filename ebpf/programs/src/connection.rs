@@ -17,7 +17,7 @@ use skep_abi::{
 
 use crate::balance::{answered, attempted, count_connection};
 use crate::event::report;
-use crate::figures::{ESTABLISHED, RETRANSMITS, add_figure};
+use crate::stats::{ESTABLISHED, RETRANSMITS, add_stat};
 use crate::{SOCK_ORIGIN, is_watched};
 
 const AF_INET: u32 = 2;
@@ -71,7 +71,7 @@ fn establish(ctx: &SockOpsContext) {
         latency_us = latency(ctx, origin);
         (service, service_port, follows_state) = (origin.service, origin.port, is_counted(origin));
         answered(&backend(origin));
-        add_figure(service, ESTABLISHED, latency_us);
+        add_stat(service, ESTABLISHED, latency_us);
     }
     if is_watched() {
         let event = FlowEvent { service, latency_us, service_port, verdict: FLOW_FORWARDED, ..FlowEvent::default() };
@@ -83,7 +83,7 @@ fn establish(ctx: &SockOpsContext) {
 #[inline(always)]
 fn retransmit(ctx: &SockOpsContext) {
     let Some(origin) = stored(ctx, 0) else { return };
-    add_figure(origin.service, RETRANSMITS, ctx.arg(1));
+    add_stat(origin.service, RETRANSMITS, ctx.arg(1));
     // SAFETY: the context is valid for the whole program.
     if origin.service != 0 && unsafe { (*ctx.ops).state } == BPF_TCP_SYN_SENT {
         attempted(&backend(origin));

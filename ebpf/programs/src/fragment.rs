@@ -1,4 +1,4 @@
-//! Fragments that arrive before the first one of their datagram, which has the ports (ADR 301).
+//! Fragments that arrive before the first one of their datagram, which has the ports.
 //!
 //! They are held in a map. A program cannot create a packet, so the first fragment sends a marked
 //! clone of itself to the interface's ingress. The clone sends another one if more fragments are

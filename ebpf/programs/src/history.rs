@@ -21,7 +21,7 @@ const NS_PER_MINUTE: u64 = 60_000_000_000;
 pub(crate) fn note_passed(skb: &Skb, frame: &Frame) {
     const ACCEPTED: u8 = TCP_SYN | TCP_ACK;
     let is_kept = match frame.ip.proto {
-        PROTO_TCP => skb.peek::<14>(frame.ip.l4).is_some_and(|head| head[13] & ACCEPTED == ACCEPTED),
+        PROTO_TCP => skb.peek::<14>(frame.ip.l4).is_some_and(|header| header[13] & ACCEPTED == ACCEPTED),
         proto => proto == PROTO_UDP || proto == PROTO_SCTP,
     };
     if is_kept {

@@ -139,18 +139,18 @@ impl Tables for Kernel {
     }
 
     #[inline(always)]
-    fn place(&self, head: &Svc) -> u32 {
-        place_backend(head, self.hash.map_or(ANY_BACKEND, i64::from))
+    fn place(&self, frontend: &Svc) -> u32 {
+        place_backend(frontend, self.hash.map_or(ANY_BACKEND, i64::from))
     }
 
     #[inline(always)]
-    fn less_loaded(&self, head: &Svc, first: u32) -> u32 {
-        less_loaded_backend(head, first)
+    fn less_loaded(&self, frontend: &Svc, first: u32) -> u32 {
+        less_loaded_backend(frontend, first)
     }
 
     #[inline(always)]
-    fn find_previous(&self, head: &Svc, last: &Previous) -> Option<u32> {
-        u32::try_from(previous_row(head, last)).ok()
+    fn find_previous(&self, frontend: &Svc, last: &Previous) -> Option<u32> {
+        u32::try_from(previous_row(frontend, last)).ok()
     }
 
     #[inline(always)]
@@ -171,9 +171,9 @@ const ANY_BACKEND: i64 = -1;
 /// The row of the previous backend; negative if the service no longer lists it.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn previous_row(head: *const Svc, last: *const Previous) -> i64 {
-    arguments!(head, last or -1);
-    find_previous(&Kernel::at_link(), head, last).map_or(-1, i64::from)
+extern "C" fn previous_row(frontend: *const Svc, last: *const Previous) -> i64 {
+    arguments!(frontend, last or -1);
+    find_previous(&Kernel::at_link(), frontend, last).map_or(-1, i64::from)
 }
 
 /// Chooses a backend of the service in `picked`.
@@ -190,17 +190,17 @@ extern "C" fn select_backend(key: *const SvcKey, picked: *mut Selected, hash: i6
 /// The index of a backend, by the service's algorithm.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn place_backend(head: *const Svc, hash: i64) -> u32 {
-    arguments!(head or 0);
-    place(&Kernel { hash: u32::try_from(hash).ok(), ..Kernel::at_link() }, head)
+extern "C" fn place_backend(frontend: *const Svc, hash: i64) -> u32 {
+    arguments!(frontend or 0);
+    place(&Kernel { hash: u32::try_from(hash).ok(), ..Kernel::at_link() }, frontend)
 }
 
 /// The index of this backend, or of another one with fewer connections.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn less_loaded_backend(head: *const Svc, first: u32) -> u32 {
-    arguments!(head or 0);
-    less_loaded(&Kernel::at_link(), head, first)
+extern "C" fn less_loaded_backend(frontend: *const Svc, first: u32) -> u32 {
+    arguments!(frontend or 0);
+    less_loaded(&Kernel::at_link(), frontend, first)
 }
 
 /// A search for a backend in a list.

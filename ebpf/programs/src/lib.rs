@@ -13,7 +13,6 @@ mod deliver;
 mod egress;
 mod endpoint;
 mod event;
-mod figures;
 mod flow_cache;
 mod fragment;
 mod history;
@@ -36,6 +35,7 @@ mod serve;
 mod socket;
 mod source;
 mod split;
+mod stats;
 mod verdict;
 mod xdp;
 
@@ -63,7 +63,7 @@ pub use source::{
     may_tunnel, requires_encryption, take_decrypted,
 };
 pub use verdict::{DropReason, SockVerdict, TcVerdict, run_tc};
-pub use xdp::relay;
+pub use xdp::forward_xdp;
 
 #[panic_handler]
 fn panic(_info: &core::panic::PanicInfo<'_>) -> ! {

@@ -9,7 +9,7 @@ use skep_abi::{
     Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockKey, Capture, Config, Counter,
     Ct, CtBucket, CtKey, Egress, Endpoint, F_MMAPABLE, F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey, FragmentPorts,
     Ip, Link, MaglevRow, Metric, NatFlow, NatKey, Origin, PacketHeader, Peer, PodNetns, PolicyEpoch, PolicyKey,
-    PolicyRow, Recent, RecentKey, Remote, Resolved, ResolvedKey, RouteKey, RuleKey, ServiceFigures, SockOrigin, Source,
+    PolicyRow, Recent, RecentKey, Remote, Resolved, ResolvedKey, RouteKey, RuleKey, ServiceStats, SockOrigin, Source,
     Svc, SvcKey, UdpOriginKey, Versioned, WATCHES_MAX, size,
 };
 use skep_logic::{CachedVerdict, Frame, Reply, Search, VERDICT_CACHE_ROWS};
@@ -84,7 +84,7 @@ pub static CT_SHARE: Array<u32, { size::CT_SHARE }> = Array::new();
 #[btf_map]
 pub static FRAGMENTS: LruHashMap<FragmentKey, FragmentPorts, { size::FRAGMENTS }> = LruHashMap::new();
 #[btf_map]
-pub static FIGURES: PerCpuHashMap<u32, ServiceFigures, { size::FIGURES }, { F_NO_PREALLOC as usize }> =
+pub static SVC_STATS: PerCpuHashMap<u32, ServiceStats, { size::SVC_STATS }, { F_NO_PREALLOC as usize }> =
     PerCpuHashMap::new();
 #[btf_map]
 pub static POLICY_HITS: PerCpuHashMap<RuleKey, u64, { size::POLICY_HITS }, { F_NO_PREALLOC as usize }> =
@@ -107,7 +107,7 @@ pub static CAPTURE_FILTER: HashMap<SvcKey, u32, { size::CAPTURE_FILTER }, { F_NO
 pub static PACKETS: RingBuf<PacketHeader, { size::PACKETS }> = RingBuf::new();
 /// Zeroed initial stats of a service. They do not fit on the stack.
 #[btf_map]
-pub static NO_FIGURES: Array<ServiceFigures, 1> = Array::new();
+pub static EMPTY_STATS: Array<ServiceStats, 1> = Array::new();
 /// Each program has its own cache, because a verdict depends on where the packet came from.
 #[btf_map]
 pub static VERDICT_CACHE: PerCpuArray<[CachedVerdict; VERDICT_CACHE_ROWS], 1> = PerCpuArray::new();

@@ -26,7 +26,7 @@ struct Exit {
 }
 
 /// Whether an IPv6 packet of `len` bytes fits the route that was found for it. If not, `fib` gets
-/// the MTU, as from the kernel, which checks only a locked one (ADR 302).
+/// the MTU, as from the kernel, which checks only a locked one (ADR 84).
 #[inline(always)]
 pub(crate) fn fits_ipv6_route(fib: &mut bpf_fib_lookup, dst: &Ip, len: u16) -> bool {
     len <= IPV6_MTU_MIN || check_route_mtu(fib, dst, len.into())

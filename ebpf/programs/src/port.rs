@@ -1,4 +1,4 @@
-//! Port ownership (ADR 300). NAT shares the node's ports with frontends and with the host's
+//! Port ownership (ADR 222). NAT shares the node's ports with frontends and with the host's
 //! sockets, and a client's ports with its direct flows to the backend.
 
 use aya_ebpf::{

@@ -14,11 +14,11 @@ use skep_logic::{
 
 use crate::checked::{TcCode, arguments};
 use crate::event::{drop_for, drop_packet, report};
-use crate::figures::{FLOW, REFUSED, add_figure};
 use crate::maps::{NAT, SOURCES};
 use crate::nat::{Flows, create_flow, is_flow_over, is_known, is_reply, read_translation, track, translate};
 use crate::port::mark_exposed;
 use crate::scratch::Translation;
+use crate::stats::{FLOW, REFUSED, add_stat};
 use crate::{
     DropReason, Kernel, Skb, TcVerdict, config, count, endpoint, is_of_stack, is_pods, is_watched, note_decision,
     note_refusal, remote,
@@ -154,20 +154,22 @@ fn dispatch(skb: &Skb, frame: &Frame, inside: bool) -> Result<Served, Malformed>
             note_refusal(skb, if found == Lookup::OtherPort { REASON_UNKNOWN_PORT } else { REASON_UNKNOWN_BACKEND }, 0);
             skb.reject(frame, NO_PORT, inside).map(Served::Done)
         }
-        Lookup::SourceDenied => Ok(Served::Done(drop_for(skb, DropReason::Source, translation.picked.head.service))),
+        Lookup::SourceDenied => {
+            Ok(Served::Done(drop_for(skb, DropReason::Source, translation.picked.frontend.service)))
+        }
         Lookup::RemoteOnly => {
-            let service = translation.picked.head.service;
-            add_figure(service, REFUSED, 0);
+            let service = translation.picked.frontend.service;
+            add_stat(service, REFUSED, 0);
             Ok(Served::Done(drop_for(skb, DropReason::NoLocalBackend, service)))
         }
         Lookup::NoBackend => {
-            let service = translation.picked.head.service;
+            let service = translation.picked.frontend.service;
             count(Metric::DropNoBackend, skb.len());
-            add_figure(service, REFUSED, 0);
+            add_stat(service, REFUSED, 0);
             note_refusal(skb, Metric::DropNoBackend as u32, service);
             skb.reject(frame, NO_PORT, inside).map(Served::Done)
         }
-        Lookup::Raced => Ok(Served::Done(drop_for(skb, DropReason::BackendRace, translation.picked.head.service))),
+        Lookup::Raced => Ok(Served::Done(drop_for(skb, DropReason::BackendRace, translation.picked.frontend.service))),
         Lookup::NotService => Ok(Served::NotService),
     }
 }
@@ -178,7 +180,7 @@ fn dispatch(skb: &Skb, frame: &Frame, inside: bool) -> Result<Served, Malformed>
 extern "C" fn note_flow(translation: *const Translation) -> i32 {
     arguments!(translation or 0);
     let Translation { key, flow, .. } = translation;
-    add_figure(flow.service, FLOW, 0);
+    add_stat(flow.service, FLOW, 0);
     if !is_watched() {
         return 0;
     }
@@ -224,7 +226,7 @@ fn forward(skb: &Skb, frame: &Frame, translation: &Translation, inside: bool) ->
 fn is_for_remote_backend(frame: &Frame, translation: &mut Translation) -> bool {
     let is_found = translation.key.dst == frame.ip.dst
         && find_service(translation, 0) == Lookup::NewFlow
-        && translation.picked.head.flags & SVC_DSR != 0
+        && translation.picked.frontend.flags & SVC_DSR != 0
         && pick_backend(translation, 0, 0) == Lookup::NewFlow;
     translation.flow.dst = translation.picked.backend.addr;
     is_found && !is_here(&translation.flow.dst)
@@ -266,7 +268,7 @@ extern "C" fn find_service(translation: *mut Translation, inside: u32) -> Lookup
     // If another CNI manages the pod network, another service proxy may know the connection.
     let may_be_known_elsewhere =
         !translation.opens && config().is_some_and(|config| config.flags & CONFIG_FOREIGN != 0);
-    if !find(&kernel, &mut translation.service, &mut translation.picked.head) {
+    if !find(&kernel, &mut translation.service, &mut translation.picked.frontend) {
         return if !may_be_known_elsewhere && is_service_address(&kernel, addr) {
             Lookup::OtherPort
         } else {
@@ -274,20 +276,23 @@ extern "C" fn find_service(translation: *mut Translation, inside: u32) -> Lookup
         };
     }
     // A pod of another node is inside the cluster too. Its node translates all but our node ports.
-    if !inside && translation.picked.head.flags & SPLIT_NODE_PORT == SPLIT_NODE_PORT && is_pods(&translation.key.src) {
-        find_internal(&kernel, &mut translation.service, &mut translation.picked.head);
+    if !inside
+        && translation.picked.frontend.flags & SPLIT_NODE_PORT == SPLIT_NODE_PORT
+        && is_pods(&translation.key.src)
+    {
+        find_internal(&kernel, &mut translation.service, &mut translation.picked.frontend);
     }
-    let head = &translation.picked.head;
-    if may_be_known_elsewhere && !is_hashed(head, false) {
+    let frontend = &translation.picked.frontend;
+    if may_be_known_elsewhere && !is_hashed(frontend, false) {
         return Lookup::NotService;
     }
     if inside {
         return Lookup::NewFlow;
     }
-    if head.flags & (SVC_NODE_PORT | SVC_EXTERNAL) == 0 {
+    if frontend.flags & (SVC_NODE_PORT | SVC_EXTERNAL) == 0 {
         return Lookup::NotService;
     }
-    if may_use(head, &translation.key.src) { Lookup::NewFlow } else { Lookup::SourceDenied }
+    if may_use(frontend, &translation.key.src) { Lookup::NewFlow } else { Lookup::SourceDenied }
 }
 
 /// Chooses a backend of the service. Datagrams of a known flow keep their backend while the service
@@ -297,14 +302,14 @@ extern "C" fn find_service(translation: *mut Translation, inside: u32) -> Lookup
 extern "C" fn pick_backend(translation: *mut Translation, inside: u32, is_over: u32) -> Lookup {
     arguments!(mut translation or Lookup::NotService);
     let Translation { key, flow, service, picked, opens, .. } = translation;
-    let head = &picked.head;
-    let known = translation.known && flow.service == head.service;
+    let frontend = &picked.frontend;
+    let known = translation.known && flow.service == frontend.service;
     let last = Previous { known: known && is_over == 0, addr: flow.dst, port: flow.dst_port, row: flow.row };
     let mut kernel = Kernel::at_link();
-    if is_hashed(head, inside != 0) {
-        kernel.hash = Some(flow_hash(service, &key.src, hashed_port(head, key.src_port)));
+    if is_hashed(frontend, inside != 0) {
+        kernel.hash = Some(flow_hash(service, &key.src, hashed_port(frontend, key.src_port)));
     }
-    if !*opens && !is_certain(&kernel, head, &key.src) {
+    if !*opens && !is_certain(&kernel, frontend, &key.src) {
         return Lookup::UnknownBackend;
     }
     match pick(&kernel, service, picked, &key.src, last) {
@@ -312,7 +317,7 @@ extern "C" fn pick_backend(translation: *mut Translation, inside: u32, is_over: 
             Lookup::KnownFlow
         }
         Selection::Backend => Lookup::NewFlow,
-        Selection::NoBackend if picked.head.flags & SVC_REMOTE_ONLY != 0 => Lookup::RemoteOnly,
+        Selection::NoBackend if picked.frontend.flags & SVC_REMOTE_ONLY != 0 => Lookup::RemoteOnly,
         Selection::NoBackend => Lookup::NoBackend,
         Selection::Raced => Lookup::Raced,
         Selection::NotService => Lookup::NotService,
@@ -321,9 +326,9 @@ extern "C" fn pick_backend(translation: *mut Translation, inside: u32, is_over: 
 
 /// Whether a client outside may use a service.
 #[inline(always)]
-fn may_use(head: &Svc, client: &Ip) -> bool {
-    head.flags & SVC_SOURCES == 0
-        || SOURCES.get(&Key::new(Source::BITS, Source { service: head.service, addr: *client })).is_some()
+fn may_use(frontend: &Svc, client: &Ip) -> bool {
+    frontend.flags & SVC_SOURCES == 0
+        || SOURCES.get(&Key::new(Source::BITS, Source { service: frontend.service, addr: *client })).is_some()
 }
 
 /// Updates the row of a flow's backend.
@@ -342,19 +347,19 @@ fn update_row(translation: &Translation) {
 #[inline(always)]
 fn set_backend(skb: &Skb, frame: &Frame, translation: &mut Translation, inside: bool) -> bool {
     let Some(config) = config() else { return false };
-    let Translation { key, flow, picked: Selected { backend, row, head, .. }, known, snat, .. } = translation;
+    let Translation { key, flow, picked: Selected { backend, row, frontend, .. }, known, snat, .. } = translation;
     if *known {
         forget(&Flows, key, flow);
     }
     (flow.dst, flow.dst_port) = (backend.addr, backend.port);
     (flow.service, flow.row) = (backend.service, *row);
-    flow.has_count = (head.flags & SVC_LEAST_CONNECTIONS != 0).into();
+    flow.has_count = (frontend.flags & SVC_LEAST_CONNECTIONS != 0).into();
     flow.ifindex = if inside { 0 } else { skb.ifindex() };
     (snat.port_min, snat.port_max) = (config.nat_port_min, config.nat_port_max);
     let sees_client = if inside { backend.addr != key.src } else { is_here(&backend.addr) };
     let is_direct = !sees_client
         && !inside
-        && head.flags & SVC_DSR != 0
+        && frontend.flags & SVC_DSR != 0
         && frame.ip.hops != DSR_HOPS
         && skb.reaches_via(&backend.addr);
     flow.is_direct = is_direct.into();

@@ -17,8 +17,8 @@ use skep_logic::{Previous, Selected, Selection, find, is_hashed, is_service_addr
 use crate::checked::arguments;
 use crate::connection::now_us;
 use crate::event::report_and_keep;
-use crate::figures::{FLOW, REFUSED, add_figure};
 use crate::maps::POD_NETNS;
+use crate::stats::{FLOW, REFUSED, add_stat};
 use crate::{Kernel, SOCK_ORIGIN, SockVerdict, UDP_ORIGIN, config, count, debugging, is_followed, is_watched};
 
 const TRANSLATED: u32 = Metric::Connect as u32;
@@ -176,7 +176,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
     fn refuse(&self, dst: &Destination, chosen: &ChosenBackend, why: Metric) -> SockVerdict {
         count(why, 0);
         if why as u32 == Metric::DropNoBackend as u32 {
-            add_figure(chosen.service, REFUSED, 0);
+            add_stat(chosen.service, REFUSED, 0);
         }
         let reason = if why as u32 == Metric::Rejected as u32 { REASON_UNKNOWN_PORT } else { why as u32 };
         report_call(self.0.sock_addr, dst, chosen, reason);
@@ -247,7 +247,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
     /// Counts that a UDP socket begins to send to a backend, and reports it.
     #[inline(always)]
     fn note_translation(&self, dst: &Destination, chosen: &ChosenBackend) {
-        add_figure(chosen.service, FLOW, 0);
+        add_stat(chosen.service, FLOW, 0);
         if is_watched() {
             report_call(self.0.sock_addr, dst, chosen, 0);
         }
@@ -424,7 +424,7 @@ extern "C" fn find_called_service(
     let ctx = SockAddrContext::new(ctx);
     let kernel = Kernel::at_socket(&ctx);
     found.key = SvcKey { addr: dst.addr, port: dst.port, proto: dst.proto, scope: SCOPE_EXTERNAL };
-    if find(&kernel, &mut found.key, &mut found.picked.head) {
+    if find(&kernel, &mut found.key, &mut found.picked.frontend) {
         return Lookup::Backend;
     }
     if is_service_address(&kernel, dst.addr) { Lookup::OtherPort } else { Lookup::NotService }
@@ -445,20 +445,20 @@ extern "C" fn choose_from_service(
     // SAFETY: the helper reads the context that it is given.
     let client = Ip::of_cookie(unsafe { bpf_get_netns_cookie(ctx.cast()) });
     let mut kernel = Kernel::at_link();
-    if is_hashed(&found.picked.head, true) {
+    if is_hashed(&found.picked.frontend, true) {
         kernel.hash = config().map(|config| socket_hash(&found.key, &client, config));
     }
     match pick(&kernel, &found.key, &mut found.picked, &client, *last) {
         Selection::Backend => {
-            let Selected { row, backend, head } = &found.picked;
+            let Selected { row, backend, frontend } = &found.picked;
             (picked.addr, picked.port, picked.service, picked.row) =
                 (backend.addr, backend.port, backend.service, *row);
-            picked.is_counted = head.flags & SVC_LEAST_CONNECTIONS != 0;
+            picked.is_counted = frontend.flags & SVC_LEAST_CONNECTIONS != 0;
             Lookup::Backend
         }
         Selection::NotService => Lookup::NotService,
         Selection::NoBackend => {
-            picked.service = found.picked.head.service;
+            picked.service = found.picked.frontend.service;
             Lookup::NoBackend
         }
         Selection::Raced => Lookup::Raced,

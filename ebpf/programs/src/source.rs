@@ -1,4 +1,4 @@
-//! Source address validation. NetworkPolicies identify peers by that address (ADR 295).
+//! Source address validation. NetworkPolicies identify peers by that address.
 
 use aya_ebpf::bindings::__sk_buff;
 use skep_abi::{Be16, CONFIG_ENCRYPTED, CONFIG_MIXED_ROUTING, Ip, PROTO_UDP, REMOTE_NODE, REMOTE_PODS, TUNNEL_PORT};

@@ -1,5 +1,5 @@
 //! Fragments IPv4 packets that exceed the MTU of a tunnel over IPv6. The kernel fragments an outer
-//! IPv4 packet, but drops an outer IPv6 packet (ADR 302).
+//! IPv4 packet, but drops an outer IPv6 packet (ADR 84).
 //!
 //! The payload is copied to a map. The packet is then overwritten with each fragment in turn, and a
 //! clone of it is sent. The last fragment is the packet itself.

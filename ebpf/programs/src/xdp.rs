@@ -10,8 +10,8 @@ use aya_ebpf::{
 };
 use skep_abi::{Metric, NAT_ENDED, NAT_FORWARD, NAT_REVERSE, PROTO_TCP, SCOPE_EXTERNAL, SvcKey};
 use skep_logic::{
-    ETH_LEN, Frame, Malformed, NatTable as _, Packet, Previous, RELAY_V4_LEN, RELAY_V6_LEN, Relayed,
-    changes_connection, find, is_fresh, is_in_place,
+    ETH_LEN, Frame, Malformed, NatTable as _, Packet, Previous, XDP_V4_LEN, XDP_V6_LEN, XdpPacket, changes_connection,
+    find, is_fresh, is_in_place,
 };
 
 use crate::maps::{FRAME, REPLY, TRANSLATION};
@@ -22,8 +22,8 @@ use crate::{Kernel, config, count};
 
 /// Forwards the packet if that is possible here. Returns an XDP verdict.
 #[inline(always)]
-pub fn relay(ctx: &XdpContext) -> u32 {
-    match XdpFrame(ctx.ctx).relay() {
+pub fn forward_xdp(ctx: &XdpContext) -> u32 {
+    match XdpFrame(ctx.ctx).forward() {
         Ok(true) => xdp_action::XDP_TX,
         // The tc programs drop malformed packets and count them.
         Ok(false) | Err(Malformed) => xdp_action::XDP_PASS,
@@ -44,7 +44,7 @@ impl Packet for XdpFrame {
 
 impl XdpFrame {
     #[inline(always)]
-    fn relay(&self) -> Result<bool, Malformed> {
+    fn forward(&self) -> Result<bool, Malformed> {
         let Some(frame) = FRAME.get_ptr_mut(0) else { return Ok(false) };
         // SAFETY: the row belongs to this CPU and this program.
         let frame = unsafe { &mut *frame };
@@ -56,7 +56,7 @@ impl XdpFrame {
         if changes_connection(ports.tcp_flags) {
             return Ok(false);
         }
-        let Some(packet) = Relayed::of(frame, ports) else { return Ok(false) };
+        let Some(packet) = XdpPacket::of(frame, ports) else { return Ok(false) };
         let Some(translation) = TRANSLATION.get_ptr_mut(0) else { return Ok(false) };
         // SAFETY: as above.
         let translation = unsafe { &mut *translation };
@@ -64,7 +64,7 @@ impl XdpFrame {
         (key.src, key.src_port) = (frame.ip.src, ports.src);
         (key.dst, key.dst_port) = (frame.ip.dst, ports.dst);
         key.proto = frame.ip.proto;
-        if !self.is_relayed(translation) {
+        if !self.is_forwarded(translation) {
             return Ok(false);
         }
         let checksum = self.load::<2>(packet.checksum_at()).ok_or(Malformed)?;
@@ -74,7 +74,7 @@ impl XdpFrame {
     /// Whether the packet has a flow that is forwarded by this interface. It is in `translation`
     /// then.
     #[inline(always)]
-    fn is_relayed(&self, translation: &mut Translation) -> bool {
+    fn is_forwarded(&self, translation: &mut Translation) -> bool {
         let Some(config) = config() else { return false };
         let Translation { key, flow, .. } = translation;
         let port = key.dst_port.get();
@@ -95,7 +95,7 @@ impl XdpFrame {
     }
 
     #[inline(always)]
-    fn send(&self, frame: &Frame, packet: &Relayed<'_>, translation: &Translation, checksum: [u8; 2]) -> bool {
+    fn send(&self, frame: &Frame, packet: &XdpPacket<'_>, translation: &Translation, checksum: [u8; 2]) -> bool {
         let Translation { key, flow, .. } = translation;
         // SAFETY: the context is valid for the whole program.
         let len = unsafe { bpf_xdp_get_buff_len(self.0) } as u32;
@@ -114,7 +114,7 @@ impl XdpFrame {
         if !packet.write(flow, fib.dmac, fib.smac, head) {
             return false;
         }
-        let head_len = if frame.ip.v4 { RELAY_V4_LEN } else { RELAY_V6_LEN };
+        let head_len = if frame.ip.v4 { XDP_V4_LEN } else { XDP_V6_LEN };
         if !self.store(0, head, head_len) || !self.store(packet.checksum_at(), &packet.checksum(flow, checksum), 2) {
             return false;
         }
@@ -145,7 +145,7 @@ fn is_listed(translation: &mut Translation) -> bool {
     let kernel = Kernel::at_link();
     *service = SvcKey { addr: key.dst, port: key.dst_port, proto: key.proto, scope: SCOPE_EXTERNAL };
     let last = Previous { known: true, addr: flow.dst, port: flow.dst_port, row: flow.row };
-    find(&kernel, service, &mut picked.head)
-        && picked.head.service == flow.service
-        && is_in_place(&kernel, &picked.head, &last)
+    find(&kernel, service, &mut picked.frontend)
+        && picked.frontend.service == flow.service
+        && is_in_place(&kernel, &picked.frontend, &last)
 }

@@ -18,7 +18,7 @@ pub struct Comparison {
     /// Differences in the runs' environments, e.g. the kernel.
     pub conditions: Vec<String>,
     /// The measurements that both runs have.
-    pub figures: Vec<Difference>,
+    pub differences: Vec<Difference>,
     /// The number of measurements that only one run has.
     pub unmatched: usize,
 }
@@ -116,21 +116,21 @@ pub fn compare(a: &Results, b: &Results) -> Result<Comparison, CompareError> {
         (&ours.subject, &ours.metric, ours.unit, &ours.settings)
             == (&theirs.subject, &theirs.metric, theirs.unit, &theirs.settings)
     };
-    let mut figures = Vec::new();
+    let mut differences = Vec::new();
     for ours in &a.rows {
         let other = b.rows.iter().find(|theirs| same(ours, theirs));
-        figures.extend(other.and_then(|theirs| difference(ours, theirs, noise.share(ours))));
+        differences.extend(other.and_then(|theirs| difference(ours, theirs, noise.share(ours))));
     }
-    for figure in &mut figures {
-        if figure.verdict.is_real() && Some(&figure.subject) == a.reference.as_ref() {
-            figure.verdict = Verdict::Noise;
+    for row in &mut differences {
+        if row.verdict.is_real() && Some(&row.subject) == a.reference.as_ref() {
+            row.verdict = Verdict::Noise;
         }
     }
-    if figures.is_empty() {
+    if differences.is_empty() {
         return Err(CompareError::NothingCommon);
     }
-    let unmatched = a.rows.len() + b.rows.len() - 2 * figures.len();
-    Ok(Comparison { conditions: conditions(a, b), figures, unmatched })
+    let unmatched = a.rows.len() + b.rows.len() - 2 * differences.len();
+    Ok(Comparison { conditions: conditions(a, b), differences, unmatched })
 }
 
 /// `None` if one has no samples.
@@ -187,15 +187,14 @@ impl Comparison {
     /// A table of the significant differences, or of all measurements, the largest change first,
     /// followed by a summary line.
     pub fn table(&self, all: bool) -> String {
-        let mut shown: Vec<&Difference> =
-            self.figures.iter().filter(|figure| all || figure.verdict.is_real()).collect();
+        let mut shown: Vec<&Difference> = self.differences.iter().filter(|row| all || row.verdict.is_real()).collect();
         shown.sort_by(|a, b| a.verdict.cmp(&b.verdict).then(b.share().abs().total_cmp(&a.share().abs())));
         let mut text = String::new();
         for condition in &self.conditions {
             text.push_str(&format!("The runs differ in {condition}\n"));
         }
         if !shown.is_empty() {
-            text.push_str(&render(&COLUMNS, shown.iter().map(|figure| figure.cells()).collect()));
+            text.push_str(&render(&COLUMNS, shown.iter().map(|row| row.cells()).collect()));
             text.push_str("\n\n");
         }
         text.push_str(&self.sum());
@@ -205,14 +204,14 @@ impl Comparison {
     /// How many measurements differ, and how many would by chance.
     fn sum(&self) -> String {
         let count =
-            |wanted: &dyn Fn(Verdict) -> bool| self.figures.iter().filter(|figure| wanted(figure.verdict)).count();
-        let judged = self.figures.len() - count(&|verdict| verdict == Verdict::TooFew);
+            |wanted: &dyn Fn(Verdict) -> bool| self.differences.iter().filter(|row| wanted(row.verdict)).count();
+        let judged = self.differences.len() - count(&|verdict| verdict == Verdict::TooFew);
         let mut text = format!(
             "{} of {} measurements differ; by chance alone, up to {:.0} would. {} have too few samples to tell.",
             count(&Verdict::is_real),
             judged,
             (judged as f64 * (1.0 - CONFIDENCE)).ceil(),
-            self.figures.len() - judged
+            self.differences.len() - judged
         );
         if self.unmatched > 0 {
             text.push_str(&format!(" {} are only in one of the runs.", self.unmatched));
@@ -272,12 +271,12 @@ mod tests {
             ],
         );
         let comparison = compare(&a, &b).unwrap();
-        let verdicts: Vec<Verdict> = comparison.figures.iter().map(|figure| figure.verdict).collect();
+        let verdicts: Vec<Verdict> = comparison.differences.iter().map(|row| row.verdict).collect();
         assert_eq!(verdicts, [Verdict::Noise, Verdict::Noise, Verdict::Worse, Verdict::TooFew]);
-        let skep = &comparison.figures[2];
+        let skep = &comparison.differences[2];
         assert_eq!((skep.a, skep.b), (10.2, 10.2 * 1.5));
         assert!((skep.change - 5.1).abs() < 0.11 && skep.low < skep.change && skep.change < skep.high, "{skep:?}");
-        assert_eq!(compare(&b, &a).unwrap().figures[2].verdict, Verdict::Better);
+        assert_eq!(compare(&b, &a).unwrap().differences[2].verdict, Verdict::Better);
         assert!(comparison.table(false).contains("1 of 3 measurements differ"));
         assert_eq!(comparison.unmatched, 1);
     }
@@ -296,7 +295,7 @@ mod tests {
         #[test]
         fn a_run_does_not_differ_from_itself(samples in prop::collection::vec(-1e6..1e6, 1..60)) {
             let a = run("dispatch", vec![row("skep", &samples)]);
-            prop_assert!(!compare(&a, &a).unwrap().figures[0].verdict.is_real());
+            prop_assert!(!compare(&a, &a).unwrap().differences[0].verdict.is_real());
         }
     }
 }

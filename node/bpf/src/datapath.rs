@@ -82,7 +82,7 @@ pub struct Applied {
     /// Of these, backends.
     pub rows: usize,
     /// Of these, frontends.
-    pub heads: usize,
+    pub frontends: usize,
     /// Time until the last service was written.
     pub took: Duration,
 }
@@ -348,14 +348,14 @@ impl Datapath {
             let removed =
                 |&Backend { service, addr, port, proto, .. }: &Backend| RemovedBackend { service, addr, port, proto };
             state.removed_backends.extend(plan.removed_backends.iter().map(removed));
-            let mut keys = plan.heads.iter().map(|(key, _)| key).chain(&plan.removed_heads);
+            let mut keys = plan.frontends.iter().map(|(key, _)| key).chain(&plan.removed_frontends);
             state.udp_changed |= keys.any(|key| key.proto == PROTO_UDP);
             Ok(plan)
         })?;
         Ok(Applied {
             ops: plan.ops(),
             rows: plan.rows.iter().map(|(_, list)| list.len()).sum(),
-            heads: plan.heads.len() + plan.removed_heads.len(),
+            frontends: plan.frontends.len() + plan.removed_frontends.len(),
             took: start.elapsed(),
         })
     }
@@ -425,7 +425,7 @@ impl State {
         let (rows, maglev) = (MappedRows::open(pins, &BACKENDS, true)?, MappedRows::open(pins, &MAGLEV, true)?);
         let maps = &inspector.maps;
         let limits = Limits {
-            heads: maps.services.info()?.max_entries,
+            frontends: maps.services.info()?.max_entries,
             rows: rows.len(),
             maglev: maglev.len(),
             sources: maps.sources.info()?.max_entries,
@@ -480,8 +480,8 @@ fn write(state: &mut State, inspector: &Inspector, plan: &Plan) -> Result<(), Er
         state.maglev.store(*base, table);
     }
     maps.sources.put_all(&sources)?;
-    maps.services.put_all(&plan.heads)?;
-    maps.services.delete_all(&plan.removed_heads)?;
+    maps.services.put_all(&plan.frontends)?;
+    maps.services.delete_all(&plan.removed_frontends)?;
     for source in &plan.removed_sources {
         maps.sources.delete(source)?;
     }

@@ -175,8 +175,10 @@ impl<'a> Explainer<'a> {
             || !has_socket
             || !self.has_socket_program(question, &mut steps)?
         {
-            if let Some((head, _)) = self.service_entry(asked, question.proto, !matches!(origin, Origin::Outside(..))) {
-                self.renew_affinity(question, &head)?;
+            if let Some((frontend, _)) =
+                self.service_entry(asked, question.proto, !matches!(origin, Origin::Outside(..)))
+            {
+                self.renew_affinity(question, &frontend)?;
             }
             let outcome = self.follow(question, &origin, asked, &mut steps)?;
             let others = self.other_backends(question, &origin, asked, &outcome)?;
@@ -280,8 +282,8 @@ impl<'a> Explainer<'a> {
                 let outcome = self.run_from("host_ingress", link, &mut packet, steps)?;
                 match self.service_entry(target, proto, false) {
                     // The node's routes lead out of the cluster, where no host has the address.
-                    Some((head, entry)) if socket::is_cluster_ip(&head) && outcome.receiver == "outside" => {
-                        let name = self.service_name(&head);
+                    Some((frontend, entry)) if socket::is_cluster_ip(&frontend) && outcome.receiver == "outside" => {
+                        let name = self.service_name(&frontend);
                         let decision = format!("the cluster IP of Service {name} is not served to clients outside");
                         steps.push(step("route", &decision, vec![entry]));
                         Ok(stopped(source, target, "not_exposed"))

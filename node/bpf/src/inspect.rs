@@ -11,11 +11,11 @@ use std::time::Duration;
 use skep_abi::{
     AFFINITY, ANNOUNCED, Affinity, AffinityKey, Announced, AnnouncedKey, BACKENDS, BLOCKS, BackendKey, BlockPrefix,
     CONFIG, CONNECTIONS, CT, CT_CACHE, CT_SHARE, Config, Counter, Ct, CtBucket, CtKey, DOMAINS, EGRESS, ENDPOINTS,
-    Egress, Endpoint, FIGURES, FlowWatch, GENERATIONS, IDENTITIES, IPCACHE, Ip, LINKS, Link, MAGLEV, MAPS, METRICS,
-    Mac, MaglevRow, MapKind, MapSpec, Metric, NAME_ENDPOINT, NAME_SERVICE, NAMES, NAT, NODE_ADDRS, NODE_OWN, Name,
-    NameKey, NatFlow, NatKey, Origin, POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, Peer, PodNetns,
-    PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, RESOLVED, ROUTE_MTU, Remote, Resolved, ResolvedKey, RoutePrefix,
-    RuleKey, SOURCES, SVC, ServiceFigures, SourcePrefix, Svc, SvcKey, TURNS, UDP_ORIGIN, UdpOriginKey, Versioned,
+    Egress, Endpoint, FlowWatch, GENERATIONS, IDENTITIES, IPCACHE, Ip, LINKS, Link, MAGLEV, MAPS, METRICS, Mac,
+    MaglevRow, MapKind, MapSpec, Metric, NAME_ENDPOINT, NAME_SERVICE, NAMES, NAT, NODE_ADDRS, NODE_OWN, Name, NameKey,
+    NatFlow, NatKey, Origin, POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, Peer, PodNetns, PolicyEpoch,
+    PolicyPrefix, PolicyRow, PrefixKey, RESOLVED, ROUTE_MTU, Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey,
+    SOURCES, SVC, SVC_STATS, ServiceStats, SourcePrefix, Svc, SvcKey, TURNS, UDP_ORIGIN, UdpOriginKey, Versioned,
     WATCHES,
 };
 use skep_netmodel::ServiceTranslation;
@@ -58,7 +58,7 @@ pub(crate) struct Maps {
     pub(crate) ct_share: Table<u32, u32>,
     metrics: Table<u32, Counter>,
     pub(crate) udp_origin: Table<UdpOriginKey, Origin>,
-    pub(crate) stats: Table<u32, ServiceFigures>,
+    pub(crate) stats: Table<u32, ServiceStats>,
     pub(crate) policy_hits: Table<RuleKey, u64>,
     pub(crate) watches: Table<u32, FlowWatch>,
     pub(crate) affinity: Table<AffinityKey, Affinity>,
@@ -181,7 +181,7 @@ impl Inspector {
             ct_share: Table::new(pins.require_map(&CT_SHARE)?, CT_SHARE),
             metrics: Table::new(pins.require_map(&METRICS)?, METRICS),
             udp_origin: Table::new(pins.require_map(&UDP_ORIGIN)?, UDP_ORIGIN),
-            stats: Table::new(pins.require_map(&FIGURES)?, FIGURES),
+            stats: Table::new(pins.require_map(&SVC_STATS)?, SVC_STATS),
             policy_hits: Table::new(pins.require_map(&POLICY_HITS)?, POLICY_HITS),
             watches: Table::new(pins.require_map(&WATCHES)?, WATCHES),
             affinity: Table::new(pins.require_map(&AFFINITY)?, AFFINITY),
@@ -192,14 +192,14 @@ impl Inspector {
     /// The service tables, not decoded.
     pub(crate) fn dump(&self) -> Result<Dump, Error> {
         // Services are read before backends, so that every list is complete.
-        let heads = self.maps.services.dump()?;
-        let end = heads.iter().map(|(_, head)| list_end(head)).max().unwrap_or(0);
+        let frontends = self.maps.services.dump()?;
+        let end = frontends.iter().map(|(_, frontend)| list_end(frontend)).max().unwrap_or(0);
         let rows = MappedRows::open(&self.pins, &BACKENDS, false)?.load(end);
-        let end = heads.iter().map(|(_, head)| table_end(head)).max().unwrap_or(0);
+        let end = frontends.iter().map(|(_, frontend)| table_end(frontend)).max().unwrap_or(0);
         let tables = MappedRows::open(&self.pins, &MAGLEV, false)?.load(end);
         let names = self.names(NAME_SERVICE)?.into_iter().collect();
         let sources = self.maps.sources.dump()?.into_iter().map(|(source, _)| source).collect();
-        Ok(Dump { heads, rows, tables, names, sources })
+        Ok(Dump { frontends, rows, tables, names, sources })
     }
 
     /// Services with their backends, sorted by name.
@@ -217,12 +217,14 @@ impl Inspector {
     /// A map cannot be read.
     pub fn maglev(&self) -> Result<Vec<(ServiceRow, Vec<u32>)>, Error> {
         let mut dump = self.dump()?;
-        dump.heads.retain(|(_, head)| head.slots != 0 && skep_tables::decode_algorithm(head).is_hashed());
+        dump.frontends
+            .retain(|(_, frontend)| frontend.slots != 0 && skep_tables::decode_algorithm(frontend).is_hashed());
         let rows = decode_services(&dump, |_| None);
         let shares = |row: &ServiceRow| {
             let mut counts = vec![0; row.backends.len()];
-            let head = dump.heads.iter().find(|(_, head)| head.service == row.id && head.base == row.base);
-            let table = head.map(|(_, head)| dump.table(head)).unwrap_or_default();
+            let frontend =
+                dump.frontends.iter().find(|(_, frontend)| frontend.service == row.id && frontend.base == row.base);
+            let table = frontend.map(|(_, frontend)| dump.table(frontend)).unwrap_or_default();
             for slot in table.iter().flat_map(|row| row.0).take(row.maglev_slots as usize) {
                 if let Some(count) = counts.get_mut(usize::from(slot)) {
                     *count += 1;
@@ -423,15 +425,15 @@ impl Inspector {
             name if name == POLICY.name => Some(maps.policy.dump()?.len()),
             name if name == DOMAINS.name => Some(maps.domains.dump()?.len()),
             name if name == RESOLVED.name => Some(maps.resolved.dump()?.len()),
-            name if name == FIGURES.name => Some(maps.stats.dump_per_cpu()?.len()),
+            name if name == SVC_STATS.name => Some(maps.stats.dump_per_cpu()?.len()),
             name if name == POLICY_HITS.name => Some(maps.policy_hits.dump_per_cpu()?.len()),
             name if name == CT.name => Some(maps.ct.dump()?.len()),
             name if name == AFFINITY.name => Some(maps.affinity.dump()?.len()),
             name if name == CT_CACHE.name => Some(self.cached_flows()?.len()),
             name if name == NAT.name => Some(maps.nat.dump()?.len()),
             name if name == IPCACHE.name => Some(maps.ipcache.dump()?.len()),
-            name if name == BACKENDS.name => Some(self.rows_in_use(|head| (head.base, list_end(head)))?),
-            name if name == MAGLEV.name => Some(self.rows_in_use(|head| (head.maglev, table_end(head)))?),
+            name if name == BACKENDS.name => Some(self.rows_in_use(|frontend| (frontend.base, list_end(frontend)))?),
+            name if name == MAGLEV.name => Some(self.rows_in_use(|frontend| (frontend.maglev, table_end(frontend)))?),
             _ => None,
         };
         Ok(MapRow {
@@ -448,7 +450,8 @@ impl Inspector {
 
     /// Number of rows that services use of an array. `range` is the range of one service.
     fn rows_in_use(&self, range: impl Fn(&Svc) -> (u32, u32)) -> Result<usize, Error> {
-        let mut lists: Vec<(u32, u32)> = self.maps.services.dump()?.iter().map(|(_, head)| range(head)).collect();
+        let mut lists: Vec<(u32, u32)> =
+            self.maps.services.dump()?.iter().map(|(_, frontend)| range(frontend)).collect();
         lists.sort_unstable();
         lists.dedup();
         Ok(lists.iter().map(|&(base, end)| (end - base) as usize).sum())
@@ -456,13 +459,13 @@ impl Inspector {
 }
 
 /// End of a service's range of backends.
-fn list_end(head: &Svc) -> u32 {
-    head.base.saturating_add(head.active).saturating_add(head.terminating)
+fn list_end(frontend: &Svc) -> u32 {
+    frontend.base.saturating_add(frontend.active).saturating_add(frontend.terminating)
 }
 
 /// End of a service's Maglev table.
-fn table_end(head: &Svc) -> u32 {
-    head.maglev.saturating_add(head.slots.div_ceil(MaglevRow::SLOTS as u32))
+fn table_end(frontend: &Svc) -> u32 {
+    frontend.maglev.saturating_add(frontend.slots.div_ceil(MaglevRow::SLOTS as u32))
 }
 
 fn program_row(pin: &str, link: &sys::LinkInfo, info: &sys::ProgInfo) -> ProgramRow {

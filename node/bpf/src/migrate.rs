@@ -9,8 +9,8 @@ use std::path::Path;
 use std::{fs, io};
 
 use skep_abi::{
-    ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CONNECTIONS, CT, CT_CACHE, CT_SHARE, DOMAINS, EGRESS, FIGURES, FRAGMENTS,
-    LOGS, MAPS, METRICS, MapKind, MapSpec, NAMES, NAT, POLICY_HITS, POLICY_STATE, RECENT, RESOLVED, SOCK_ORIGIN,
+    ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CONNECTIONS, CT, CT_CACHE, CT_SHARE, DOMAINS, EGRESS, FRAGMENTS, LOGS,
+    MAPS, METRICS, MapKind, MapSpec, NAMES, NAT, POLICY_HITS, POLICY_STATE, RECENT, RESOLVED, SOCK_ORIGIN, SVC_STATS,
     UDP_ORIGIN,
 };
 
@@ -38,7 +38,7 @@ const KEPT: [(MapSpec, &str); 20] = [
     (EGRESS, "pods briefly use their node's address instead of their egress IP"),
     (FRAGMENTS, "some fragmented datagrams are lost"),
     (METRICS, "counters start at 0"),
-    (FIGURES, "service stats start at 0"),
+    (SVC_STATS, "service stats start at 0"),
     (POLICY_HITS, "policy hit counters start at 0"),
     (LOGS, "debug lines are lost"),
 ];
@@ -127,9 +127,10 @@ impl Migration {
     }
 }
 
-/// Renames pins from before version 7 of the tables.
+/// Renames pins that earlier versions named differently.
 fn rename_pins(pins: &Pins) -> Result<(), Error> {
     rename(&pins.map(&CT_CACHE).with_file_name("CT_BRIEF"), &pins.map(&CT_CACHE))?;
+    rename(&pins.map(&SVC_STATS).with_file_name("FIGURES"), &pins.map(&SVC_STATS))?;
     for name in pins.links()? {
         if let Some(ifindex) = name.strip_prefix("edge_") {
             rename(&pins.link(&name), &pins.link(&format!("xdp_{ifindex}")))?;

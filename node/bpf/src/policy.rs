@@ -40,7 +40,7 @@ impl Datapath {
             inspector.check_fit(state)?;
             write(held, &inspector.maps, &plan)
         })?;
-        Ok(Applied { ops: plan.ops(), rows: plan.rows.len(), heads: 0, took: start.elapsed() })
+        Ok(Applied { ops: plan.ops(), rows: plan.rows.len(), frontends: 0, took: start.elapsed() })
     }
 
     /// Replaces the policy in the kernel with this one.
@@ -59,7 +59,7 @@ impl Datapath {
             Ok(plan)
         })?;
         self.complete(TableSet::Policy)?;
-        Ok(Applied { ops: plan.ops(), rows: plan.rows.len(), heads: 0, took: start.elapsed() })
+        Ok(Applied { ops: plan.ops(), rows: plan.rows.len(), frontends: 0, took: start.elapsed() })
     }
 }
 

@@ -43,7 +43,7 @@ impl Inspector {
         let dump = self.dump()?;
         let names: BTreeMap<u32, &str> = dump.names.iter().map(|(id, name)| (*id, name.as_str())).collect();
         let ejected: BTreeMap<u32, u32> =
-            dump.heads.iter().map(|(_, head)| (head.service, dump.ejected(head))).collect();
+            dump.frontends.iter().map(|(_, frontend)| (frontend.service, dump.ejected(frontend))).collect();
         let mut rows: BTreeMap<&str, ServiceStatsRow> = BTreeMap::new();
         let mut counted: BTreeMap<u32, _> = self.maps.stats.dump_per_cpu()?.into_iter().collect();
         for (id, _) in ejected.iter().filter(|(_, count)| **count > 0) {

@@ -48,8 +48,9 @@ impl Inspector {
     /// A map cannot be read.
     pub fn affinity(&self) -> Result<Vec<AffinityRow>, Error> {
         let names = self.names(NAME_SERVICE)?;
-        let heads = self.maps.services.dump()?.into_iter();
-        let timeouts: HashMap<u32, u32> = heads.map(|(_, head)| (head.service, head.affinity_timeout_s)).collect();
+        let frontends = self.maps.services.dump()?.into_iter();
+        let timeouts: HashMap<u32, u32> =
+            frontends.map(|(_, frontend)| (frontend.service, frontend.affinity_timeout_s)).collect();
         let now = now_ns();
         let rows = self.maps.affinity.dump()?.into_iter().map(|(key, held)| {
             let timeout = u64::from(timeouts.get(&key.service).copied().unwrap_or(0));

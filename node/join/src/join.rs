@@ -17,7 +17,7 @@ use crate::options::Options;
 use crate::request::{Purpose, obtain};
 use crate::servers::ClusterClient;
 use crate::serving::ServingCertificate;
-use crate::{authority, client};
+use crate::{ca, client};
 
 /// How long to wait for the API server.
 const SERVER_WITHIN: Duration = Duration::from_secs(60);
@@ -47,7 +47,7 @@ impl Identity {
     /// The server is unreachable or has another CA, the token is rejected, or the request is
     /// denied. Each error says what to do.
     pub async fn join(options: Options) -> Result<Self, Error> {
-        let ca_pem = authority::find(&options).await?;
+        let ca_pem = ca::find(&options).await?;
         let path = client_path(&options);
         let held = KeyPair::load(&path)?;
         let usable = match &held {
@@ -65,7 +65,7 @@ impl Identity {
         };
         let client = ClusterClient::new(&options, &ca_pem, pair).await?;
         let serving = Arc::new(ServingCertificate::default());
-        let cas = watch::Sender::new(authority::client_cas(&ca_pem)?);
+        let cas = watch::Sender::new(ca::client_cas(&ca_pem)?);
         let [announced, followed] = [(); 2].map(|()| watch::Sender::default());
         Ok(Self { options, client, serving, cas, announced, followed })
     }
@@ -97,7 +97,7 @@ impl Identity {
 /// # Errors
 /// As for [`Identity::join`].
 pub async fn connect(options: &Options) -> Result<Client, Error> {
-    let ca_pem = authority::find(options).await?;
+    let ca_pem = ca::find(options).await?;
     let token = options.token.as_deref().ok_or(Error::NoToken)?;
     let ca_pem = ca_pem.as_str();
     retried(options, |server| async move {

@@ -18,7 +18,7 @@
 
 #![forbid(unsafe_code)]
 
-mod authority;
+mod ca;
 mod client;
 mod error;
 mod join;
@@ -31,7 +31,7 @@ mod rotate;
 mod servers;
 mod serving;
 
-pub use authority::{CaHash, CaHashError};
+pub use ca::{CaHash, CaHashError};
 pub use error::Error;
 pub use join::{Identity, connect};
 pub use lifetime::Lifetime;

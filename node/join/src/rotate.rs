@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use skep_https::{ClusterTrust, TRUST_PATH};
 use tokio_util::sync::CancellationToken;
 
-use crate::authority;
+use crate::ca;
 use crate::error::Error;
 use crate::join::{Identity, client_path, serving_path};
 use crate::keypair::KeyPair;
@@ -65,8 +65,8 @@ impl Identity {
     }
 
     async fn apply_trust(&self, trust: ClusterTrust) -> Result<(), Error> {
-        let cas = authority::client_cas(&trust.ca_bundle)?;
-        authority::replace(&self.options.dir, &trust.ca_bundle)?;
+        let cas = ca::client_cas(&trust.ca_bundle)?;
+        ca::replace(&self.options.dir, &trust.ca_bundle)?;
         self.client.trust(&trust.ca_bundle).await?;
         self.cas.send_replace(cas);
         tracing::info!(rotation = trust.version, "following the rotation of the cluster's CAs");

@@ -87,7 +87,7 @@ pub fn identities(kernel: &Inspector) -> Result<Vec<v1::Identity>, Error> {
         id: row.id,
         labels: row.labels,
         namespace_id: row.namespace_id,
-        policed: row.policed,
+        enforced: row.enforced,
     };
     Ok(kernel.identities()?.into_iter().map(row).collect())
 }

@@ -9,7 +9,7 @@ use crate::Plan;
 /// Number of services by address, and the addresses that have an entry in the kernel.
 #[derive(Debug, Default)]
 pub(crate) struct Addresses {
-    heads: BTreeMap<Ip, u32>,
+    frontends: BTreeMap<Ip, u32>,
     held: BTreeSet<Ip>,
     /// Addresses that changed since the last plan.
     touched: BTreeSet<Ip>,
@@ -22,25 +22,25 @@ impl Addresses {
     }
 
     /// A service port was added at an address.
-    pub(crate) fn add_head(&mut self, addr: Ip) {
-        *self.heads.entry(addr).or_default() += 1;
+    pub(crate) fn add_frontend(&mut self, addr: Ip) {
+        *self.frontends.entry(addr).or_default() += 1;
         self.touched.insert(addr);
     }
 
     /// A service port was removed from an address.
-    pub(crate) fn remove_head(&mut self, addr: Ip) {
+    pub(crate) fn remove_frontend(&mut self, addr: Ip) {
         self.touched.insert(addr);
-        if let Some(count) = self.heads.get_mut(&addr) {
+        if let Some(count) = self.frontends.get_mut(&addr) {
             *count -= 1;
             if *count == 0 {
-                self.heads.remove(&addr);
+                self.frontends.remove(&addr);
             }
         }
     }
 
     /// The next plan checks all addresses.
     pub(crate) fn touch_all(&mut self) {
-        self.touched.extend(self.heads.keys().chain(&self.held));
+        self.touched.extend(self.frontends.keys().chain(&self.held));
     }
 
     pub(crate) fn has(&self, addr: &Ip) -> bool {
@@ -55,12 +55,12 @@ impl Addresses {
     pub(crate) fn plan_changes(&mut self, plan: &mut Plan) {
         for addr in std::mem::take(&mut self.touched) {
             let key = SvcKey::address(addr);
-            if self.heads.contains_key(&addr) {
+            if self.frontends.contains_key(&addr) {
                 if self.held.insert(addr) {
-                    plan.heads.push((key, Svc { flags: SVC_ADDRESS, ..Svc::default() }));
+                    plan.frontends.push((key, Svc { flags: SVC_ADDRESS, ..Svc::default() }));
                 }
             } else if self.held.remove(&addr) {
-                plan.removed_heads.push(key);
+                plan.removed_frontends.push(key);
             }
         }
     }

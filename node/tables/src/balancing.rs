@@ -26,8 +26,11 @@ pub(crate) fn algorithm_flag(algorithm: Algorithm) -> u32 {
 }
 
 /// The algorithm of a frontend.
-pub fn decode_algorithm(head: &Svc) -> Algorithm {
-    ALGORITHMS.iter().find(|(_, flag)| head.flags & flag != 0).map_or(Algorithm::Random, |(algorithm, _)| *algorithm)
+pub fn decode_algorithm(frontend: &Svc) -> Algorithm {
+    ALGORITHMS
+        .iter()
+        .find(|(_, flag)| frontend.flags & flag != 0)
+        .map_or(Algorithm::Random, |(algorithm, _)| *algorithm)
 }
 
 pub(crate) fn state_flag(state: BackendState) -> u8 {

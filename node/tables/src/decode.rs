@@ -76,10 +76,10 @@ pub struct BackendRow {
 
 /// The services, sorted by name, address and port. `pod` returns the local pod that has an address.
 pub fn decode_services(dump: &Dump, pod: impl Fn(IpAddr) -> Option<String>) -> Vec<ServiceRow> {
-    decode(dump, |row, head, name| {
-        let list = (head.base..).zip(dump.list(head));
+    decode(dump, |row, frontend, name| {
+        let list = (frontend.base..).zip(dump.list(frontend));
         row.backends = list.map(|(row, backend)| decode_backend(row, backend, name(backend.service), &pod)).collect();
-        row.maglev_valid = dump.is_table_valid(head);
+        row.maglev_valid = dump.is_table_valid(frontend);
     })
 }
 
@@ -94,15 +94,15 @@ fn decode(dump: &Dump, complete: impl Fn(&mut ServiceRow, &Svc, &dyn Fn(u32) -> 
         dump.names.iter().map(|(id, name)| (*id, name.as_str())).collect();
     let name = |id: u32| names.get(&id).copied().unwrap_or_default().to_owned();
     let mut rows: Vec<ServiceRow> = dump
-        .heads
+        .frontends
         .iter()
-        .filter(|(_, head)| head.flags & SVC_ADDRESS == 0)
-        .map(|(key, head)| {
-            let mut row = decode_head(key, head, name(head.service), dump.ejected(head));
-            if head.flags & SVC_SOURCES != 0 {
-                row.sources = decode_sources(head.service, dump);
+        .filter(|(_, frontend)| frontend.flags & SVC_ADDRESS == 0)
+        .map(|(key, frontend)| {
+            let mut row = decode_frontend(key, frontend, name(frontend.service), dump.ejected(frontend));
+            if frontend.flags & SVC_SOURCES != 0 {
+                row.sources = decode_sources(frontend.service, dump);
             }
-            complete(&mut row, head, &name);
+            complete(&mut row, frontend, &name);
             row
         })
         .collect();
@@ -110,29 +110,29 @@ fn decode(dump: &Dump, complete: impl Fn(&mut ServiceRow, &Svc, &dyn Fn(u32) -> 
     rows
 }
 
-fn decode_head(key: &SvcKey, head: &Svc, name: String, ejected: u32) -> ServiceRow {
+fn decode_frontend(key: &SvcKey, frontend: &Svc, name: String, ejected: u32) -> ServiceRow {
     // `namespace/pod/name` is a `hostPort`. No Service can have such a name.
     let is_pods = name.split_once('/').is_some_and(|(_, rest)| rest.starts_with("pod/"));
     ServiceRow {
         name,
-        id: head.service,
+        id: frontend.service,
         address: key.addr.into(),
         port: key.port.get(),
         protocol: protocol(key.proto),
         scope: if key.scope == SCOPE_INTERNAL { "internal" } else { "external" },
-        kind: match head.flags {
+        kind: match frontend.flags {
             flags if flags & SVC_NODE_PORT != 0 => "NodePort",
             flags if flags & SVC_EXTERNAL != 0 && is_pods => "HostPort",
             flags if flags & SVC_EXTERNAL != 0 => "External",
             _ => "ClusterIP",
         },
-        base: head.base,
-        active: head.active,
+        base: frontend.base,
+        active: frontend.active,
         ejected,
-        terminating: head.terminating - ejected,
-        algorithm: decode_algorithm(head),
-        affinity_timeout_s: head.affinity_timeout_s,
-        maglev_slots: head.slots,
+        terminating: frontend.terminating - ejected,
+        algorithm: decode_algorithm(frontend),
+        affinity_timeout_s: frontend.affinity_timeout_s,
+        maglev_slots: frontend.slots,
         maglev_valid: true,
         sources: Vec::new(),
         backends: Vec::new(),

@@ -20,9 +20,9 @@ pub struct Plan {
     /// Client prefixes to write.
     pub sources: Vec<SourcePrefix>,
     /// Frontends to write. Each is replaced as a whole.
-    pub heads: Vec<(SvcKey, Svc)>,
+    pub frontends: Vec<(SvcKey, Svc)>,
     /// Frontends to delete.
-    pub removed_heads: Vec<SvcKey>,
+    pub removed_frontends: Vec<SvcKey>,
     /// Client prefixes to delete.
     pub removed_sources: Vec<SourcePrefix>,
     /// Ids whose names are no longer needed.
@@ -40,7 +40,12 @@ impl Plan {
         let rows: usize = self.rows.iter().map(|(_, rows)| rows.len()).sum();
         let rows = rows + self.tables.iter().map(|(_, rows)| rows.len()).sum::<usize>();
         let sources = self.sources.len() + self.removed_sources.len();
-        self.names.len() + rows + sources + self.heads.len() + self.removed_heads.len() + self.removed_names.len()
+        self.names.len()
+            + rows
+            + sources
+            + self.frontends.len()
+            + self.removed_frontends.len()
+            + self.removed_names.len()
     }
 
     /// Whether the plan changes nothing.
@@ -65,22 +70,22 @@ impl fmt::Display for Plan {
         for source in &self.sources {
             writeln!(f, "source {} of {}", source.key.addr, source.key.service)?;
         }
-        for (key, head) in &self.heads {
-            if head.flags & skep_abi::SVC_ADDRESS != 0 {
+        for (key, frontend) in &self.frontends {
+            if frontend.flags & skep_abi::SVC_ADDRESS != 0 {
                 writeln!(f, "address {}", key.addr)?;
                 continue;
             }
             write!(
                 f,
-                "head {}:{}/{} service {} rows {}+{}+{}",
-                key.addr, key.port, key.proto, head.service, head.base, head.active, head.terminating
+                "frontend {}:{}/{} service {} rows {}+{}+{}",
+                key.addr, key.port, key.proto, frontend.service, frontend.base, frontend.active, frontend.terminating
             )?;
-            if head.slots != 0 {
-                write!(f, " by {} slots from {}", head.slots, head.maglev)?;
+            if frontend.slots != 0 {
+                write!(f, " by {} slots from {}", frontend.slots, frontend.maglev)?;
             }
             writeln!(f)?;
         }
-        for key in &self.removed_heads {
+        for key in &self.removed_frontends {
             if *key == SvcKey::address(key.addr) {
                 writeln!(f, "delete address {}", key.addr)?;
                 continue;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 use skep_abi::{
-    ACTION_ACCEPT, ACTION_PASS, BLOCK_BITS_OWNER, BlockPrefix, CT_ANSWERED, CT_DENIED, CT_ORIGIN_LOW, Ct, CtKey,
+    ACTION_ACCEPT, ACTION_PASS, BLOCK_BITS_OWNER, BlockPrefix, CT_DENIED, CT_ORIGIN_LOW, CT_SEEN_REPLY, Ct, CtKey,
     EP_EGRESS, EP_INGRESS, Ip, PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS_PEER, POLICY_BITS_PROTO,
     POLICY_EGRESS, POLICY_INGRESS, PolicyPrefix, PolicyRow, PolicyRule, RuleKey, TIER_ADMIN, TIER_BASELINE,
     TIER_DEFAULT,
@@ -52,7 +52,7 @@ pub struct IdentityEntry {
     pub namespace_id: u32,
     /// Directions in which policies select the pod, if it is on this node: `none`, `ingress`,
     /// `egress`, `both`; empty for others.
-    pub policed: String,
+    pub enforced: String,
 }
 
 /// A tracked flow.
@@ -184,7 +184,7 @@ pub fn decode_identities(dump: &PolicyDump) -> Vec<IdentityEntry> {
         id,
         labels: text(&dump.names, id),
         namespace_id,
-        policed: dump
+        enforced: dump
             .endpoints
             .get(&IpAddr::from(*address))
             .map(|&flags| decode_enforcement(flags).to_string())
@@ -195,7 +195,7 @@ pub fn decode_identities(dump: &PolicyDump) -> Vec<IdentityEntry> {
         id,
         labels: text(&dump.names, id),
         namespace_id: 0,
-        policed: String::new(),
+        enforced: String::new(),
     });
     pods.chain(blocks).collect()
 }
@@ -219,7 +219,7 @@ pub fn decode_flow(key: &CtKey, ct: &Ct, in_ct: bool, now_s: u32) -> Option<Flow
         "denied"
     } else if skep_logic::is_closing(ct.flags) {
         "closing"
-    } else if ct.flags & CT_ANSWERED != 0 {
+    } else if ct.flags & CT_SEEN_REPLY != 0 {
         "established"
     } else {
         "new"
@@ -256,7 +256,7 @@ pub fn verify_policy(state: &skep_netmodel::PolicyState, held: &PolicyDump) -> V
     let block = |block: &BlockPrefix, id: &u32| (block_text(block), text(&names, *id));
     compare("BLOCKS", &wanted.blocks, &held.blocks, block, &mut found);
     let endpoint =
-        |address: &IpAddr, flags: &u32| (address.to_string(), format!("policed {}", decode_enforcement(*flags)));
+        |address: &IpAddr, flags: &u32| (address.to_string(), format!("enforced {}", decode_enforcement(*flags)));
     let node = |(): &(), flags: &u32| ("node policy".to_owned(), decode_enforcement(*flags).to_string());
     compare("CONFIG", &[((), wanted.node)].into(), &[((), held.node)].into(), node, &mut found);
     compare("ENDPOINTS", &wanted.endpoints, &held.endpoints, endpoint, &mut found);
@@ -334,7 +334,7 @@ mod tests {
         held.endpoints.insert([10, 42, 0, 2].into(), 0);
         let found = verify_policy(&state, &held);
         assert_eq!(found.len(), 3, "{found:?}");
-        assert_eq!((found[2].table, found[2].desired.as_str()), ("ENDPOINTS", "policed both"));
+        assert_eq!((found[2].table, found[2].desired.as_str()), ("ENDPOINTS", "enforced both"));
         let plan = PolicyPlan::of_state(&state, &held);
         assert_eq!((plan.rows.len(), plan.removed_rows.len(), plan.endpoints.len(), plan.ops()), (1, 1, 1, 3));
     }

@@ -13,7 +13,7 @@ use crate::{Limits, Range, Tables};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Dump {
     /// `SVC`.
-    pub heads: Vec<(SvcKey, Svc)>,
+    pub frontends: Vec<(SvcKey, Svc)>,
     /// `BACKENDS`, up to the last row that a service uses.
     pub rows: Vec<Backend>,
     /// `MAGLEV`, up to the last row that a service uses.
@@ -26,29 +26,29 @@ pub struct Dump {
 
 impl Dump {
     /// The backends of a service; empty if the table is too short.
-    pub fn list(&self, head: &Svc) -> &[Backend] {
-        let range = range_of(head);
+    pub fn list(&self, frontend: &Svc) -> &[Backend] {
+        let range = range_of(frontend);
         let end = range.base as usize + range.len as usize;
         self.rows.get(range.base as usize..end).unwrap_or_default()
     }
 
     /// The number of a service's ejected backends.
-    pub fn ejected(&self, head: &Svc) -> u32 {
-        let inactive = self.list(head).iter().skip(head.active as usize);
+    pub fn ejected(&self, frontend: &Svc) -> u32 {
+        let inactive = self.list(frontend).iter().skip(frontend.active as usize);
         inactive.filter(|row| row.flags & !BACKEND_TERMINATING != 0).count() as u32
     }
 
     /// The Maglev table of a service; empty if it has none, or the map is too short.
-    pub fn table(&self, head: &Svc) -> &[MaglevRow] {
-        let range = table_range(head);
+    pub fn table(&self, frontend: &Svc) -> &[MaglevRow] {
+        let range = table_range(frontend);
         let end = range.base as usize + range.len as usize;
         self.tables.get(range.base as usize..end).unwrap_or_default()
     }
 
     /// Whether the Maglev table of a service fits its backends.
-    pub fn is_table_valid(&self, head: &Svc) -> bool {
-        let (table, is_hashed) = (self.table(head), decode_algorithm(head).is_hashed());
-        head.slots == 0 || (!table.is_empty() && table == table_of(self.list(head), head.slots, is_hashed))
+    pub fn is_table_valid(&self, frontend: &Svc) -> bool {
+        let (table, is_hashed) = (self.table(frontend), decode_algorithm(frontend).is_hashed());
+        frontend.slots == 0 || (!table.is_empty() && table == table_of(self.list(frontend), frontend.slots, is_hashed))
     }
 }
 
@@ -65,17 +65,17 @@ impl Tables {
             names.insert(*id, name);
         }
         let mut by_id: BTreeMap<u32, BTreeMap<SvcKey, Svc>> = names.keys().map(|&id| (id, BTreeMap::new())).collect();
-        for (key, head) in &dump.heads {
-            if head.flags & SVC_ADDRESS != 0 {
+        for (key, frontend) in &dump.frontends {
+            if frontend.flags & SVC_ADDRESS != 0 {
                 tables.addresses.adopt(key.addr);
                 continue;
             }
-            tables.assign_head(*key, head.service, head.flags);
-            by_id.entry(head.service).or_default().insert(*key, *head);
+            tables.assign_frontend(*key, frontend.service, frontend.flags);
+            by_id.entry(frontend.service).or_default().insert(*key, *frontend);
         }
         let mut reserved: BTreeSet<Range> = BTreeSet::new();
-        for (&id, heads) in &by_id {
-            let mut held = tables.adopt(id, heads, dump, &mut reserved);
+        for (&id, frontends) in &by_id {
+            let mut held = tables.adopt(id, frontends, dump, &mut reserved);
             held.sources = dump.sources.iter().filter(|source| source.key.service == id).copied().collect();
             let name = names.remove(&id).unwrap_or_else(|| unnamed(id));
             tables.services.insert(name, held);
@@ -92,7 +92,7 @@ impl Tables {
     fn adopt(
         &mut self,
         id: u32,
-        heads: &BTreeMap<SvcKey, Svc>,
+        frontends: &BTreeMap<SvcKey, Svc>,
         dump: &Dump,
         reserved: &mut BTreeSet<Range>,
     ) -> ServiceEntry {
@@ -100,42 +100,42 @@ impl Tables {
         let mut last = None;
         // Entries with the same backends differ in whether they use the Maglev table. Those that do
         // come first.
-        let (by_table, plain): (Vec<&Svc>, Vec<&Svc>) = heads.values().partition(|head| head.slots > 0);
-        for head in by_table.into_iter().chain(plain) {
-            let range = range_of(head);
+        let (by_table, plain): (Vec<&Svc>, Vec<&Svc>) = frontends.values().partition(|frontend| frontend.slots > 0);
+        for frontend in by_table.into_iter().chain(plain) {
+            let range = range_of(frontend);
             if range.len > 0 && reserved.insert(range) && self.ranges.reserve(range) {
-                let table = table_range(head);
+                let table = table_range(frontend);
                 let table = if self.maglevs.reserve(table) { table } else { Range::default() };
                 ranges.push((range, table));
-                last = Some(head);
+                last = Some(frontend);
             }
         }
-        let (Some((range, maglev)), Some(head)) = (ranges.pop(), last) else {
-            return ServiceEntry { id, heads: heads.clone(), ..ServiceEntry::default() };
+        let (Some((range, maglev)), Some(frontend)) = (ranges.pop(), last) else {
+            return ServiceEntry { id, frontends: frontends.clone(), ..ServiceEntry::default() };
         };
-        let list = dump.list(head);
-        let whole = list.iter().all(|row| row.service == id) && dump.is_table_valid(head);
+        let list = dump.list(frontend);
+        let whole = list.iter().all(|row| row.service == id) && dump.is_table_valid(frontend);
         let rows = if whole { list.into() } else { Arc::default() };
         ServiceEntry {
             id,
             range,
             maglev,
-            slots: head.slots,
-            is_hashed: decode_algorithm(head).is_hashed(),
+            slots: frontend.slots,
+            is_hashed: decode_algorithm(frontend).is_hashed(),
             older: ranges,
             rows,
-            heads: heads.clone(),
+            frontends: frontends.clone(),
             ..ServiceEntry::default()
         }
     }
 }
 
-fn table_range(head: &Svc) -> Range {
-    Range { base: head.maglev, len: head.slots.div_ceil(MaglevRow::SLOTS as u32) }
+fn table_range(frontend: &Svc) -> Range {
+    Range { base: frontend.maglev, len: frontend.slots.div_ceil(MaglevRow::SLOTS as u32) }
 }
 
-fn range_of(head: &Svc) -> Range {
-    Range { base: head.base, len: head.active.saturating_add(head.terminating) }
+fn range_of(frontend: &Svc) -> Range {
+    Range { base: frontend.base, len: frontend.active.saturating_add(frontend.terminating) }
 }
 
 fn unnamed(id: u32) -> String {

@@ -371,8 +371,8 @@ mod tests {
         let key = SvcKey { addr, port: Be16::new(80), proto: PROTO_TCP, scope: SCOPE_EXTERNAL };
         assert_eq!(key.show(), "10.96.0.10:80/TCP");
         assert_eq!(SvcKey::address(addr).show(), "10.96.0.10 (wildcard)");
-        let head = Svc { service: 3, base: 16, active: 2, affinity_timeout_s: 30, ..Svc::default() };
-        assert_eq!(head.show(), "service 3, rows from 16, 2 active, affinity 30 s");
+        let frontend = Svc { service: 3, base: 16, active: 2, affinity_timeout_s: 30, ..Svc::default() };
+        assert_eq!(frontend.show(), "service 3, rows from 16, 2 active, affinity 30 s");
         assert_eq!(PrefixKey { bits: 120, addr }.show(), "10.96.0.10/24");
         assert_eq!(client(&Ip::of_cookie(7)), "netns 7");
         assert_eq!(client(&addr), "10.96.0.10");

@@ -19,7 +19,7 @@ use crate::{Full, Plan, Range, Ranges};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Size of `SVC`.
-    pub heads: u32,
+    pub frontends: u32,
     /// Size of `BACKENDS`.
     pub rows: u32,
     /// Size of `SOURCES`.
@@ -34,7 +34,7 @@ pub struct Tables {
     pub(crate) limits: Limits,
     pub(crate) services: BTreeMap<String, ServiceEntry>,
     /// Service id and flags of each entry in `SVC`.
-    pub(crate) heads: HashMap<SvcKey, (u32, u32)>,
+    pub(crate) frontends: HashMap<SvcKey, (u32, u32)>,
     /// Addresses at which packets to unknown ports are rejected.
     pub(crate) addresses: Addresses,
     /// Client prefixes without a service, from a plan that was only partly applied.
@@ -61,7 +61,7 @@ pub(crate) struct ServiceEntry {
     /// restore finds these.
     pub(crate) older: Vec<(Range, Range)>,
     pub(crate) rows: Arc<[Backend]>,
-    pub(crate) heads: BTreeMap<SvcKey, Svc>,
+    pub(crate) frontends: BTreeMap<SvcKey, Svc>,
     pub(crate) sources: BTreeSet<SourcePrefix>,
 }
 
@@ -92,7 +92,7 @@ impl Tables {
         Self {
             limits,
             services: BTreeMap::new(),
-            heads: HashMap::new(),
+            frontends: HashMap::new(),
             addresses: Addresses::default(),
             orphan_sources: Vec::new(),
             sources: 0,
@@ -169,10 +169,10 @@ impl Tables {
         for name in removed {
             let Some(held) = self.services.remove(&name) else { continue };
             self.retire(&held, &mut plan);
-            let reset = held.heads.values().any(|head| head.flags & SVC_RESET != 0);
+            let reset = held.frontends.values().any(|frontend| frontend.flags & SVC_RESET != 0);
             plan.removed_backends.extend(removed_backends(&held, &[], reset));
             plan.removed_sources.extend(held.sources);
-            orphans.extend(held.heads.into_keys().map(|key| (key, held.id)));
+            orphans.extend(held.frontends.into_keys().map(|key| (key, held.id)));
             plan.removed_names.push(held.id);
         }
         for want in wanted {
@@ -180,9 +180,9 @@ impl Tables {
         }
         for (key, id) in orphans {
             // Another service may have the address now.
-            if self.heads.get(&key).is_some_and(|(owner, _)| *owner == id) {
-                self.unassign_head(&key);
-                plan.removed_heads.push(key);
+            if self.frontends.get(&key).is_some_and(|(owner, _)| *owner == id) {
+                self.unassign_frontend(&key);
+                plan.removed_frontends.push(key);
             }
         }
         self.addresses.plan_changes(&mut plan);
@@ -198,14 +198,14 @@ impl Tables {
         specs: impl IntoIterator<Item = (String, &'a ServiceSpec)>,
     ) -> Result<Vec<Allocated<'a>>, Full> {
         let mut wanted = Vec::new();
-        let mut new_heads = HashSet::new();
+        let mut new_frontends = HashSet::new();
         let mut new_sources = 0;
         let (mut short, mut short_maglev) = (0, 0);
         for (name, spec) in specs {
-            new_heads.extend(keys(spec).map(|(key, _)| key).filter(|key| !self.heads.contains_key(key)));
+            new_frontends.extend(keys(spec).map(|(key, _)| key).filter(|key| !self.frontends.contains_key(key)));
             let whole = spec.frontends.iter().filter(|frontend| frontend.address.is_internal());
             let whole = whole.filter_map(|frontend| frontend.address.ip()).map(|ip| SvcKey::address(ip.into()));
-            new_heads.extend(whole.filter(|key| !self.addresses.has(&key.addr)));
+            new_frontends.extend(whole.filter(|key| !self.addresses.has(&key.addr)));
             new_sources += spec.sources.len();
             let held = self.services.get(&name);
             let id = held.map_or_else(|| self.ids.allocate(), |held| held.id);
@@ -225,7 +225,7 @@ impl Tables {
             let (range, maglev) = (range.unwrap_or_default(), maglev.unwrap_or_default());
             wanted.push(Allocated { spec, name, id, rows, range, maglev, slots, fresh: true });
         }
-        let heads = (self.heads.len() + self.addresses.len() + new_heads.len()) as u32;
+        let frontends = (self.frontends.len() + self.addresses.len() + new_frontends.len()) as u32;
         let sources = (self.sources + new_sources) as u32;
         let Limits { rows, maglev, .. } = self.limits;
         let needed = |all: u32, ranges: &Ranges, short: u32| (all - ranges.free_rows()).saturating_add(short);
@@ -233,7 +233,7 @@ impl Tables {
             (short > 0, BACKENDS.name, rows, needed(rows, &self.ranges, short)),
             (short_maglev > 0, MAGLEV.name, maglev, needed(maglev, &self.maglevs, short_maglev)),
             // New entries are written before old ones are deleted, so both need room.
-            (heads > self.limits.heads, SVC.name, self.limits.heads, heads),
+            (frontends > self.limits.frontends, SVC.name, self.limits.frontends, frontends),
             (new_sources > 0 && sources > self.limits.sources, SOURCES.name, self.limits.sources, sources),
         ];
         let mut full =
@@ -263,10 +263,10 @@ impl Tables {
         }
         let is_hashed = want.spec.options.algorithm.is_hashed();
         let terminating = want.rows.iter().filter(|row| row.flags != 0).count() as u32;
-        let heads: BTreeMap<SvcKey, Svc> = keys(want.spec)
+        let frontends: BTreeMap<SvcKey, Svc> = keys(want.spec)
             .zip(want.spec.slots())
             .map(|((key, flags), slots)| {
-                let head = Svc {
+                let frontend = Svc {
                     service: id,
                     flags,
                     base: want.range.base,
@@ -276,14 +276,14 @@ impl Tables {
                     maglev: if slots == 0 { 0 } else { want.maglev.base },
                     slots,
                 };
-                (key, head)
+                (key, frontend)
             })
             .collect();
-        for (key, head) in &heads {
-            let same = former.as_ref().is_some_and(|former| former.heads.get(key) == Some(head));
-            if !same || self.heads.get(key).is_none_or(|(owner, _)| *owner != id) {
-                self.assign_head(*key, id, head.flags);
-                plan.heads.push((*key, *head));
+        for (key, frontend) in &frontends {
+            let same = former.as_ref().is_some_and(|former| former.frontends.get(key) == Some(frontend));
+            if !same || self.frontends.get(key).is_none_or(|(owner, _)| *owner != id) {
+                self.assign_frontend(*key, id, frontend.flags);
+                plan.frontends.push((*key, *frontend));
             }
         }
         if want.fresh && want.range.len > 0 {
@@ -305,29 +305,31 @@ impl Tables {
                 self.retire(&former, plan);
                 plan.removed_backends.extend(removed_backends(&former, &want.rows, want.spec.options.reset));
             }
-            orphans.extend(former.heads.into_keys().filter(|key| !heads.contains_key(key)).map(|key| (key, id)));
+            orphans
+                .extend(former.frontends.into_keys().filter(|key| !frontends.contains_key(key)).map(|key| (key, id)));
         }
         let Allocated { name, rows, range, maglev, slots, .. } = want;
-        self.services.insert(name, ServiceEntry { id, range, maglev, slots, is_hashed, older, rows, heads, sources });
+        self.services
+            .insert(name, ServiceEntry { id, range, maglev, slots, is_hashed, older, rows, frontends, sources });
     }
 
     /// Assigns an entry to a service.
-    pub(crate) fn assign_head(&mut self, key: SvcKey, id: u32, flags: u32) {
-        if let Some((_, former)) = self.heads.insert(key, (id, flags))
+    pub(crate) fn assign_frontend(&mut self, key: SvcKey, id: u32, flags: u32) {
+        if let Some((_, former)) = self.frontends.insert(key, (id, flags))
             && is_internal(former)
         {
-            self.addresses.remove_head(key.addr);
+            self.addresses.remove_frontend(key.addr);
         }
         if is_internal(flags) {
-            self.addresses.add_head(key.addr);
+            self.addresses.add_frontend(key.addr);
         }
     }
 
-    fn unassign_head(&mut self, key: &SvcKey) {
-        if let Some((_, flags)) = self.heads.remove(key)
+    fn unassign_frontend(&mut self, key: &SvcKey) {
+        if let Some((_, flags)) = self.frontends.remove(key)
             && is_internal(flags)
         {
-            self.addresses.remove_head(key.addr);
+            self.addresses.remove_frontend(key.addr);
         }
     }
 

@@ -35,7 +35,7 @@ pub fn verify_services<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, hel
         }
     }
     let rows = decode_services(held, |_| None);
-    let whole = held.heads.iter().filter(|(_, head)| head.flags & SVC_ADDRESS != 0);
+    let whole = held.frontends.iter().filter(|(_, frontend)| frontend.flags & SVC_ADDRESS != 0);
     let whole = whole.map(|(key, _)| (format!("{} (wildcard)", key.addr), WHOLE.to_owned()));
     let found: BTreeMap<String, String> = rows.iter().map(row).chain(whole).collect();
     let mut differences = Vec::new();

@@ -122,7 +122,7 @@ impl Peer {
 
 /// The metrics of one server, with one value per round.
 #[derive(Default)]
-struct Figures {
+struct Samples {
     creates_by_one: Vec<f64>,
     creates: Vec<f64>,
     gets: Vec<f64>,
@@ -143,17 +143,17 @@ pub(crate) async fn run(args: &Args, apiserver: &Path, etcd: &Path) -> Result<()
         connections.push(all);
     }
     tokio::time::sleep(IDLE_WAIT).await;
-    let mut figures = [Figures::default(), Figures::default()];
+    let mut samples = [Samples::default(), Samples::default()];
     for round in 0..ROUNDS {
         // Alternates which server goes first.
         for turn in [round % 2, 1 - round % 2] {
             let from = args.objects + round * (BY_ONE + BY_MANY);
-            measure(servers[turn].1, &mut connections[turn], from, args.objects, &mut figures[turn]).await?;
+            measure(servers[turn].1, &mut connections[turn], from, args.objects, &mut samples[turn]).await?;
         }
     }
-    let [ours, theirs] = &figures;
+    let [ours, theirs] = &samples;
     for (metric, unit, of) in [
-        ("create_by_1_rate", Unit::PerSecond, (|f| &f.creates_by_one) as fn(&Figures) -> &Vec<f64>),
+        ("create_by_1_rate", Unit::PerSecond, (|f| &f.creates_by_one) as fn(&Samples) -> &Vec<f64>),
         ("create_rate", Unit::PerSecond, |f| &f.creates),
         ("get_rate", Unit::PerSecond, |f| &f.gets),
         ("list_time", Unit::Milliseconds, |f| &f.list_ms),
@@ -174,16 +174,16 @@ async fn measure(
     connections: &mut [Connection],
     from: usize,
     objects: usize,
-    figures: &mut Figures,
+    samples: &mut Samples,
 ) -> Result<()> {
     let create = |n| config_maps().write(Method::POST, n, "");
     let middle = from + BY_ONE;
-    figures.creates_by_one.push(load::run(server, &connections[..1], (from, middle), create).await?.rate());
-    figures.creates.push(load::run(server, connections, (middle, middle + BY_MANY), create).await?.rate());
+    samples.creates_by_one.push(load::run(server, &connections[..1], (from, middle), create).await?.rate());
+    samples.creates.push(load::run(server, connections, (middle, middle + BY_MANY), create).await?.rate());
     let get = move |n: usize| (Method::GET, config_maps().one(n % objects), Bytes::new());
-    figures.gets.push(load::run(server, connections, (0, BY_MANY), get).await?.rate());
+    samples.gets.push(load::run(server, connections, (0, BY_MANY), get).await?.rate());
     let (_, times) = lists(&mut connections[0], &format!("{MAPS}?limit={objects}")).await?;
-    figures.list_ms.extend(times.first());
+    samples.list_ms.extend(times.first());
     let delete = |n| (Method::DELETE, config_maps().one(n), Bytes::new());
     load::run(server, connections, (from, middle + BY_MANY), delete).await.map(drop)
 }

@@ -42,7 +42,7 @@ pub(crate) struct Args {
 }
 
 /// Name, unit and value of a metric in one round.
-type Figure = (&'static str, Unit, f64);
+type Measurement = (&'static str, Unit, f64);
 
 pub(crate) async fn run(skep: &Path, args: &Args) -> Result<()> {
     for size in &args.sizes {
@@ -50,7 +50,7 @@ pub(crate) async fn run(skep: &Path, args: &Args) -> Result<()> {
             let workload = Workload { scenario: *scenario, size: *size };
             let name = scenario.to_possible_value().context("a scenario without a name")?.get_name().to_owned();
             let mut rows: Vec<Row> = Vec::new();
-            let mut add = |subject: &str, (metric, unit, value): Figure| {
+            let mut add = |subject: &str, (metric, unit, value): Measurement| {
                 eprintln!("{name}, {} nodes: {subject} {metric} {value:.1}", size.nodes);
                 match rows.iter_mut().find(|row| row.subject == subject && row.metric == metric) {
                     Some(row) => row.samples.push(value),
@@ -66,12 +66,12 @@ pub(crate) async fn run(skep: &Path, args: &Args) -> Result<()> {
                 .filter(|turn| turn.round.is_some())
             {
                 let peer = args.peer.as_deref().filter(|_| turn.subject == 1);
-                let figures = turn::measure(skep, peer, workload, Duration::from_secs(args.seconds)).await;
+                let measurements = turn::measure(skep, peer, workload, Duration::from_secs(args.seconds)).await;
                 let subject = SUBJECTS[turn.subject];
-                figures
+                measurements
                     .with_context(|| format!("{name}, {subject}"))?
                     .into_iter()
-                    .for_each(|figure| add(subject, figure));
+                    .for_each(|measurement| add(subject, measurement));
             }
             for row in rows {
                 row.with("scenario", name.as_str()).with("nodes", size.nodes).with("pods", size.pods).print();

@@ -69,7 +69,7 @@ async fn measure(cluster: &Cluster, clients: &mut Clients, world: &mut World) ->
         for (verb, name, count) in [(Verb::Put, "put", puts), (Verb::Get, "get", gets)] {
             let mut load = clients.send(cluster, &connections, verb, count).await?;
             let at = settings([("clients", number)]);
-            let mut add = |figure, unit, sample| world.add_at(subject, &format!("{name}_{figure}"), unit, &at, sample);
+            let mut add = |metric, unit, sample| world.add_at(subject, &format!("{name}_{metric}"), unit, &at, sample);
             add("rate", Unit::PerSecond, load.rate());
             add("cpu", Unit::Microseconds, load.cpu.as_secs_f64() * 1e6 / count as f64);
             add("p99", Unit::Milliseconds, percentile_ms(&mut load.each, 0.99));

@@ -55,7 +55,7 @@ const MADE: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 42, 1, 250), Ipv4Addr::new(10, 42
 const MADE_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
 /// Microseconds by name and index of a metric.
-type Figures = BTreeMap<(&'static str, &'static str), Vec<f64>>;
+type Samples = BTreeMap<(&'static str, &'static str), Vec<f64>>;
 
 fn main() -> Result<()> {
     let mut args = std::env::args().skip(1).map(|text| text.parse::<usize>());
@@ -69,9 +69,9 @@ fn main() -> Result<()> {
     }
     let mut made = Made::new(&cluster)?;
     let states = [models(&cluster, 0, None)?, models(&cluster, policies, rules)?];
-    let (mut times, mut ratios) = ([Figures::new(), Figures::new()], Figures::new());
+    let (mut times, mut ratios) = ([Samples::new(), Samples::new()], Samples::new());
     for _ in 0..samples {
-        let mut turns = [Figures::new(), Figures::new()];
+        let mut turns = [Samples::new(), Samples::new()];
         for turn in 0..TURNS {
             // The first part of a turn is the same as the last one of the turn before.
             for enforced in [turn % 2, 1 - turn % 2] {
@@ -111,7 +111,7 @@ fn main() -> Result<()> {
         }
     }
     for ((name, place), samples) in ratios.into_iter().filter(|((name, _), _)| !name.starts_with("program")) {
-        let metric = format!("{prefix}{name}_over_unpoliced");
+        let metric = format!("{prefix}{name}_over_unenforced");
         Row::new("", &metric, Unit::Ratio, samples).with("place", place).with("policies", policies).print();
     }
     Ok(())

@@ -107,7 +107,7 @@ fn aims(results: &Results) -> Vec<Aim> {
         Aim::new(NATIVE, "pod_labels_change_p99").at_most(20.0),
     ];
     let enforced: BTreeSet<&str> = results.rows.iter().map(|row| row.metric.as_str()).collect();
-    let enforced = enforced.into_iter().filter(|metric| metric.ends_with("_over_unpoliced"));
+    let enforced = enforced.into_iter().filter(|metric| metric.ends_with("_over_unenforced"));
     aims.extend(enforced.map(|metric| Aim::new(NATIVE, metric).at_least(0.97)));
     aims
 }

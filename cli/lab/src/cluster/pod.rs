@@ -123,7 +123,7 @@ impl Job {
                     ensure!(!stopping(), "interrupted");
                     let (subject, address) = subjects[turn.subject];
                     let seen = load.run(&OwnHost, address)?;
-                    for (metric, unit, value) in load.figures(&seen).into_iter().filter(|_| turn.round.is_some()) {
+                    for (metric, unit, value) in load.measurements(&seen).into_iter().filter(|_| turn.round.is_some()) {
                         self.world.add_at(subject, metric, unit, &at, value);
                     }
                 }

@@ -46,7 +46,7 @@ pub(super) fn check(
     pod.map_or(Ok(()), |pod| limits::check_size(&ranges, pod)).map_err(|why| attributes.forbidden(&why))?;
     for range in ranges {
         let mut found = violations(&range, object);
-        // An update need not mend what it leaves unchanged: the range may be newer than the object.
+        // An update need not fix what it leaves unchanged: the range may be newer than the object.
         let mut known: HashMap<String, usize> = HashMap::new();
         for violation in attributes.old.iter().flat_map(|old| violations(&range, *old)) {
             *known.entry(violation).or_default() += 1;

@@ -138,7 +138,7 @@ fn sources() -> Vec<VolumeProjection> {
         path: "token".to_owned(),
         ..ServiceAccountTokenProjection::default()
     };
-    let authority = ConfigMapProjection {
+    let ca_bundle = ConfigMapProjection {
         items: Some(vec![KeyToPath { key: "ca.crt".to_owned(), path: "ca.crt".to_owned(), ..KeyToPath::default() }]),
         name: "kube-root-ca.crt".to_owned(),
         optional: None,
@@ -151,7 +151,7 @@ fn sources() -> Vec<VolumeProjection> {
     };
     vec![
         VolumeProjection { service_account_token: Some(token), ..VolumeProjection::default() },
-        VolumeProjection { config_map: Some(authority), ..VolumeProjection::default() },
+        VolumeProjection { config_map: Some(ca_bundle), ..VolumeProjection::default() },
         VolumeProjection {
             downward_api: Some(DownwardAPIProjection { items: Some(vec![namespace]) }),
             ..VolumeProjection::default()

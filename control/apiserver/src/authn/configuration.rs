@@ -224,8 +224,8 @@ impl Issuer {
         let same =
             self.discovery_url.as_ref().is_some_and(|url| url.trim_end_matches('/') == self.url.trim_end_matches('/'));
         ensure(!same, format!("{at}.discoveryURL"), "discoveryURL must be different from URL")?;
-        let authority = self.certificate_authority.as_bytes();
-        let fits = authority.is_empty() || skep_registry::ca_bundle_error(authority).is_none();
+        let ca = self.certificate_authority.as_bytes();
+        let fits = ca.is_empty() || skep_registry::ca_bundle_error(ca).is_none();
         ensure(fits, format!("{at}.certificateAuthority"), "data does not contain any valid certificate")?;
         let audiences = &self.audiences;
         let fits = !audiences.is_empty() && audiences.iter().all(|audience| !audience.is_empty());

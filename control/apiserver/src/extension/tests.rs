@@ -22,10 +22,10 @@ struct Webhook {
 }
 
 impl Webhook {
-    /// `authority` makes a certificate that is its own CA, as `openssl req -x509` does.
-    async fn start(name: &str, authority: bool) -> Self {
+    /// `is_ca` makes a certificate that is its own CA, as `openssl req -x509` does.
+    async fn start(name: &str, is_ca: bool) -> Self {
         let mut params = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
-        if authority {
+        if is_ca {
             params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         }
         let key = rcgen::KeyPair::generate().unwrap();
@@ -89,8 +89,8 @@ async fn post(clients: &ExtensionClients, server: &ExtensionServer) -> Result<Va
 async fn a_server_is_called_at_its_url() {
     let (cache, ..) = cache().await;
     let clients = ExtensionClients::new(&cache, None);
-    for authority in [false, true] {
-        let webhook = Webhook::start("localhost", authority).await;
+    for is_ca in [false, true] {
+        let webhook = Webhook::start("localhost", is_ca).await;
         for _ in 0..3 {
             let answer = post(&clients, &webhook.at("/x?a=b")).await.unwrap();
             assert_eq!((&answer["sent"], &answer["path"]), (&json!({"a": 1}), &json!("/x?a=b&timeout=20s")));

@@ -73,9 +73,9 @@ impl ApplyRequest {
         if self.config.pointer("/metadata/managedFields").is_some_and(|fields| !fields.is_null()) {
             return Err(ApiError::bad_request("metadata.managedFields must be nil"));
         }
-        let faults = skep_apply::check(&served.strategy.shape(), &self.config);
-        if !faults.is_empty() {
-            return Err(self.invalid_patch(&faults));
+        let errors = skep_apply::check(&served.strategy.shape(), &self.config);
+        if !errors.is_empty() {
+            return Err(self.invalid_patch(&errors));
         }
         // The shape does not describe fields inside atomic values. Decoding finds unknown ones
         // there.
@@ -85,18 +85,18 @@ impl ApplyRequest {
             path: format!(".{path}"),
             message: "field not declared in schema".into(),
         };
-        let faults: Vec<ValidationError> = decoded.strict_errors.unknown.iter().map(unknown).collect();
-        if faults.is_empty() { Ok(()) } else { Err(self.invalid_patch(&faults)) }
+        let errors: Vec<ValidationError> = decoded.strict_errors.unknown.iter().map(unknown).collect();
+        if errors.is_empty() { Ok(()) } else { Err(self.invalid_patch(&errors)) }
     }
 
-    fn invalid_patch(&self, faults: &[ValidationError]) -> ApiError {
+    fn invalid_patch(&self, errors: &[ValidationError]) -> ApiError {
         let text = |pointer| self.config.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
         let what = group_version_kind(text("/apiVersion"), text("/kind"));
         let message = format!(
             "failed to create typed patch object ({}/{}; {what}): {}",
             text("/metadata/namespace"),
             text("/metadata/name"),
-            errors_text(faults)
+            errors_text(errors)
         );
         ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "", message)
     }
@@ -118,7 +118,7 @@ impl ApplyRequest {
             managers.apply_configuration(kind, &writer, &live, &config, self.force)
         });
         let value = merged.map_err(|refusal| match refusal {
-            Refusal::Invalid(faults) => self.invalid_patch(&faults),
+            Refusal::Invalid(errors) => self.invalid_patch(&errors),
             Refusal::Conflicts(conflicts) => {
                 let causes = conflicts.iter().map(|c| (format!("conflict with {}", c.manager), c.field()));
                 ApiError::apply_conflict(conflicts_text(&conflicts), causes)

@@ -22,13 +22,13 @@ async fn unknown_and_duplicate_fields_cause_errors_or_warnings() {
     assert!(
         message.starts_with("Deployment in version \"v1\" cannot be handled as a Deployment: strict decoding error: ")
     );
-    for fault in [
+    for error in [
         "unknown field \"spec.template.spec.containers[0].unknownNested\"",
         "unknown field \"spec.unknown1\"",
         "duplicate field \"spec.paused\"",
         "duplicate field \"spec.template.spec.containers[0].imagePullPolicy\"",
     ] {
-        assert!(message.contains(fault), "{message}");
+        assert!(message.contains(error), "{message}");
     }
     assert_eq!(server.raw("POST", &format!("{DEPLOYMENTS}?fieldValidation=Ignore"), &json, body).await.0, 201);
     let (code, answer) = server.raw("POST", &format!("{DEPLOYMENTS}?fieldValidation=Other"), &json, body).await;

@@ -105,7 +105,7 @@ pub(super) fn mark_modification(claim: &mut PersistentVolumeClaim, new: Option<&
     }
 }
 
-/// An existing condition keeps its message: a write for each new figure of free space would wake
+/// An existing condition keeps its message: a write for each change of free space would wake
 /// the controller again.
 fn ensure_condition(status: &mut PersistentVolumeClaimStatus, kind: &str, message: Option<String>, now: Timestamp) {
     let conditions = status.conditions.get_or_insert_default();

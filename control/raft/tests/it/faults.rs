@@ -134,7 +134,7 @@ impl Members {
             Fault::Cut => {
                 tell(self, "cut");
                 self.progress(&others);
-                tell(self, "mend");
+                tell(self, "heal");
             }
             Fault::Pause => {
                 kill(pid, Signal::SIGSTOP).unwrap();

@@ -241,7 +241,7 @@ mod tests {
     use rustls_pki_types::{ServerName, UnixTime};
 
     use super::*;
-    use crate::authority_hash;
+    use crate::ca_hash;
     use crate::pki::{Identity, server_verifier};
 
     fn open(dir: &Path) -> Pki {
@@ -264,7 +264,7 @@ mod tests {
     #[test]
     fn all_servers_derive_the_same_ca_for_nodes() {
         let [first, second, stranger] = [(); 3].map(|()| tempfile::tempdir().unwrap());
-        let hash = |dir: &Path| authority_hash(&open(dir).authority(Ca::Nodes).unwrap().bundle_pem()).unwrap();
+        let hash = |dir: &Path| ca_hash(&open(dir).authority(Ca::Nodes).unwrap().bundle_pem()).unwrap();
         let expected = hash(first.path());
         for name in ["ca.crt", "ca.key"] {
             fs::copy(first.path().join(name), second.path().join(name)).unwrap();

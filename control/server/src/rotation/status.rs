@@ -17,7 +17,7 @@ use skep_https::TRUST_ANNOTATION;
 
 use super::Rotation;
 use super::record::{self, Record};
-use crate::discovery::authority_hash;
+use crate::discovery::ca_hash;
 use crate::pki::{Ca, Phase, Version};
 use crate::site::Refusal;
 use crate::store::owner_update;
@@ -88,7 +88,7 @@ impl Rotation {
                 record.late_nodes = self.fingerprints(status.waiting_nodes.iter().chain(&status.offline_nodes)).await?;
                 record.version.phase = Phase::Drop;
                 if self.members.is_none() {
-                    more.push(owner_update(authority_hash(&self.pki.authority(Ca::Cluster)?.bundle_pem())?));
+                    more.push(owner_update(ca_hash(&self.pki.authority(Ca::Cluster)?.bundle_pem())?));
                 }
             }
             Some(record) => record.is_finished = true,

@@ -114,7 +114,7 @@ fn host(service: u32, base: u32, active: u32, terminating: u32) -> Host {
 
 fn pick_at(host: &Host, addr: Ip, port: u16, proto: u8) -> Choice {
     match lookup(host, addr, Be16::new(port), proto) {
-        Some((key, head)) => choose(host, &key, head),
+        Some((key, frontend)) => choose(host, &key, frontend),
         None => Choice::NotService,
     }
 }
@@ -134,12 +134,12 @@ fn other_addresses_ports_and_protocols_are_left_alone() {
 #[test]
 fn node_port_answers_at_the_nodes_addresses_only() {
     let host = host(1, 0, 2, 0);
-    let head = host.service(&key(VIP, 80)).unwrap();
-    host.services.borrow_mut().insert(key(Ip::ANY_V4, 30_080), head);
+    let frontend = host.service(&key(VIP, 80)).unwrap();
+    host.services.borrow_mut().insert(key(Ip::ANY_V4, 30_080), frontend);
     assert!(matches!(pick_at(&host, NODE, 30_080, PROTO_TCP), Choice::Backend(..)));
     assert_eq!(pick_at(&host, v4([192, 168, 0, 3]), 30_080, PROTO_TCP), Choice::NotService);
     assert_eq!(pick_at(&host, NODE_V6, 30_080, PROTO_TCP), Choice::NotService, "the other family has its own frontend");
-    host.services.borrow_mut().insert(key(Ip::NONE, 30_080), head);
+    host.services.borrow_mut().insert(key(Ip::NONE, 30_080), frontend);
     assert!(matches!(pick_at(&host, NODE_V6, 30_080, PROTO_TCP), Choice::Backend(..)));
 }
 
@@ -147,8 +147,8 @@ fn node_port_answers_at_the_nodes_addresses_only() {
 fn loopback_is_a_frontend_in_the_nodes_own_namespace_alone() {
     for loopback in [v4([127, 0, 0, 1]), Ip([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1])] {
         let host = host(1, 0, 2, 0);
-        let head = host.service(&key(VIP, 80)).unwrap();
-        host.services.borrow_mut().insert(key(loopback, 8080), head);
+        let frontend = host.service(&key(VIP, 80)).unwrap();
+        host.services.borrow_mut().insert(key(loopback, 8080), frontend);
         assert_eq!(pick_at(&host, loopback, 8080, PROTO_TCP), Choice::NotService, "a pod's own");
         host.at_node.set(true);
         assert!(matches!(pick_at(&host, loopback, 8080, PROTO_TCP), Choice::Backend(..)));
@@ -177,7 +177,7 @@ fn a_row_of_another_service_is_looked_up_again() {
     // The writer's new list appears between the first read and the second.
     host.race.set(Some((1, |host| {
         host.rows.borrow_mut().extend([Backend { service: 7, port: Be16::new(1), ..Backend::default() }]);
-        host.services.borrow_mut().values_mut().for_each(|head| (head.base, head.active) = (3, 1));
+        host.services.borrow_mut().values_mut().for_each(|frontend| (frontend.base, frontend.active) = (3, 1));
     })));
     let Choice::Backend(picked) = pick(&host) else { panic!("no backend") };
     let row = picked.backend;
@@ -187,15 +187,15 @@ fn a_row_of_another_service_is_looked_up_again() {
 #[test]
 fn a_flow_stays_with_its_backend_while_it_is_listed() {
     let host = host(7, 4, 3, 0);
-    let head = host.service(&key(VIP, 80)).unwrap();
+    let frontend = host.service(&key(VIP, 80)).unwrap();
     let listed = (v4([10, 42, 0, 5]), Be16::new(8080));
     for row in [5, 99] {
-        let Choice::Backend(picked) = choose_sticky(&host, &key(VIP, 80), head, listed, row) else { panic!() };
+        let Choice::Backend(picked) = choose_sticky(&host, &key(VIP, 80), frontend, listed, row) else { panic!() };
         let row = picked.backend;
         assert_eq!(row.addr, listed.0);
     }
     let gone = (v4([10, 42, 0, 200]), Be16::new(8080));
-    let Choice::Backend(picked) = choose_sticky(&host, &key(VIP, 80), head, gone, 99) else { panic!() };
+    let Choice::Backend(picked) = choose_sticky(&host, &key(VIP, 80), frontend, gone, 99) else { panic!() };
     let row = picked.backend;
     assert_ne!(row.addr, gone.0);
 }
@@ -203,8 +203,9 @@ fn a_flow_stays_with_its_backend_while_it_is_listed() {
 #[test]
 fn only_a_udp_flow_stays_with_a_terminating_backend() {
     let (host, client, terminating) = (host(7, 0, 50, 1), Ip::of_cookie(1), v4([10, 42, 0, 50]));
-    let head = Svc { affinity_timeout_s: 60, ..host.service(&key(VIP, 80)).unwrap() };
-    let choose = |proto, last| match crate::choose_for(&host, &SvcKey { proto, ..key(VIP, 80) }, head, client, last) {
+    let frontend = Svc { affinity_timeout_s: 60, ..host.service(&key(VIP, 80)).unwrap() };
+    let choose = |proto, last| match crate::choose_for(&host, &SvcKey { proto, ..key(VIP, 80) }, frontend, client, last)
+    {
         Choice::Backend(picked) => picked.backend.addr,
         other => panic!("{other:?}"),
     };
@@ -257,11 +258,11 @@ fn affinity_holds_for_its_time_and_while_the_backend_is_listed() {
     const TIMEOUT_S: u64 = 60;
     let host = host(7, 0, 50, 0);
     let key = key(VIP, 80);
-    let head = |host: &Host| Svc {
+    let frontend = |host: &Host| Svc {
         affinity_timeout_s: TIMEOUT_S as u32,
         ..host.services.borrow().get(&key).copied().unwrap()
     };
-    let choose = |host: &Host, client| match crate::choose_affine(host, &key, head(host), Ip::of_cookie(client)) {
+    let choose = |host: &Host, client| match crate::choose_affine(host, &key, frontend(host), Ip::of_cookie(client)) {
         Choice::Backend(picked) => picked.backend.addr,
         other => panic!("{other:?}"),
     };
@@ -288,15 +289,15 @@ fn affinity_holds_for_its_time_and_while_the_backend_is_listed() {
 fn a_backend_is_certain_where_there_is_one_or_something_says_which() {
     let host = host(7, 0, 3, 0);
     let client = v4([192, 0, 2, 1]);
-    let head = host.service(&key(VIP, 80)).unwrap();
-    let is_certain = |head: &Svc| crate::is_certain(&host, head, &client);
-    assert!(!is_certain(&head));
-    assert!(is_certain(&Svc { active: 1, terminating: 2, ..head }));
-    let by_table = Svc { slots: 251, ..head };
+    let frontend = host.service(&key(VIP, 80)).unwrap();
+    let is_certain = |frontend: &Svc| crate::is_certain(&host, frontend, &client);
+    assert!(!is_certain(&frontend));
+    assert!(is_certain(&Svc { active: 1, terminating: 2, ..frontend }));
+    let by_table = Svc { slots: 251, ..frontend };
     assert!(!is_certain(&by_table), "callers inside hash to nothing");
     host.hash.set(Some(5));
-    assert!(is_certain(&by_table) && !is_certain(&head));
-    let affine = Svc { affinity_timeout_s: 60, ..head };
+    assert!(is_certain(&by_table) && !is_certain(&frontend));
+    let affine = Svc { affinity_timeout_s: 60, ..frontend };
     assert!(!is_certain(&affine), "the client is new");
     crate::choose_affine(&host, &key(VIP, 80), affine, client);
     assert!(is_certain(&affine));
@@ -306,14 +307,14 @@ fn a_backend_is_certain_where_there_is_one_or_something_says_which() {
 fn least_connections_evens_out_the_load_for_each_weight() {
     let host = host(7, 0, 3, 1);
     host.rows.borrow_mut().iter_mut().zip([100, 100, 200, 100]).for_each(|(row, weight)| row.weight = weight);
-    let head = Svc { flags: SVC_LEAST_CONNECTIONS, ..host.service(&key(VIP, 80)).unwrap() };
+    let frontend = Svc { flags: SVC_LEAST_CONNECTIONS, ..host.service(&key(VIP, 80)).unwrap() };
     for _ in 0..4_000 {
-        let Choice::Backend(picked) = choose(&host, &key(VIP, 80), head) else { panic!("no backend") };
+        let Choice::Backend(picked) = choose(&host, &key(VIP, 80), frontend) else { panic!("no backend") };
         *host.connections.borrow_mut().entry(picked.backend.addr).or_default() += 1;
     }
     let open: Vec<u32> = host.connections.borrow().values().copied().collect();
     assert_eq!(open.len(), 3, "the terminating backend gets none");
     assert!(open.iter().zip([1_000, 1_000, 2_000]).all(|(open, share)| open.abs_diff(share) <= 20), "{open:?}");
-    let alone = choose(&host, &key(VIP, 80), Svc { active: 1, ..head });
+    let alone = choose(&host, &key(VIP, 80), Svc { active: 1, ..frontend });
     assert!(matches!(alone, Choice::Backend(Selected { row: 0, .. })));
 }

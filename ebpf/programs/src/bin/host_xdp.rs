@@ -7,5 +7,5 @@ use aya_ebpf::{macros::xdp, programs::XdpContext};
 
 #[xdp(frags)]
 pub fn host_xdp(ctx: XdpContext) -> u32 {
-    skep_programs::relay(&ctx)
+    skep_programs::forward_xdp(&ctx)
 }

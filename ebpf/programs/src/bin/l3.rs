@@ -1,5 +1,5 @@
 //! Adapts external interfaces without a link-layer header, such as WireGuard and tun, to the host
-//! programs, which expect an Ethernet header (ADR 311).
+//! programs, which expect an Ethernet header.
 //!
 //! Ingress: `l3_ingress`, `host_ingress`. Egress: `l3_egress`, `host_egress`, `l3_strip`.
 

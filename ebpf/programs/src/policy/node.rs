@@ -1,5 +1,5 @@
 //! The host firewall: checks the node's own packets, and those to its Services' frontends, against
-//! the NodeNetworkPolicies (ADR 323).
+//! the NodeNetworkPolicies.
 //!
 //! The node's packets are checked as its stack sees them: after all translation on the way in, and
 //! before any on the way out.

@@ -243,7 +243,7 @@ impl Explainer<'_> {
             return Ok(());
         }
         let held = self.service_entry(before.destination, before.proto, at.starts_with("pod_egress"));
-        let name = held.as_ref().map_or_else(|| "?".to_owned(), |(head, _)| self.service_name(head));
+        let name = held.as_ref().map_or_else(|| "?".to_owned(), |(frontend, _)| self.service_name(frontend));
         let mut decision = format!("Service {name}, backend {}", seen.destination);
         if before.source.ip() != seen.source.ip() {
             decision += &format!(", which sees {} as the client", seen.source.ip());
@@ -279,10 +279,10 @@ impl Explainer<'_> {
 
     /// Copies the backend that the client had last to the copy's own table. Returns whether there
     /// is one.
-    pub(super) fn renew_affinity(&self, question: &Question, head: &Svc) -> Result<bool, Error> {
+    pub(super) fn renew_affinity(&self, question: &Question, frontend: &Svc) -> Result<bool, Error> {
         let client = question.source.map_or(Ip::NONE, Ip::from);
-        let key = AffinityKey { client, service: head.service };
-        let held = if head.affinity_timeout_s == 0 { None } else { self.kernel.maps.affinity.get(&key)? };
+        let key = AffinityKey { client, service: frontend.service };
+        let held = if frontend.affinity_timeout_s == 0 { None } else { self.kernel.maps.affinity.get(&key)? };
         match held {
             Some(last) => self.trial.affinity.put(&key, &last)?,
             None => drop(self.trial.affinity.delete(&key)?),
@@ -299,14 +299,14 @@ impl Explainer<'_> {
         first: &Outcome,
     ) -> Result<Vec<Outcome>, Error> {
         let inside = !matches!(origin, Origin::Outside(..));
-        let Some((head, _)) = self.service_entry(asked, question.proto, inside) else { return Ok(Vec::new()) };
-        let count = if head.active > 0 { head.active } else { head.terminating };
+        let Some((frontend, _)) = self.service_entry(asked, question.proto, inside) else { return Ok(Vec::new()) };
+        let count = if frontend.active > 0 { frontend.active } else { frontend.terminating };
         let mut others: Vec<Outcome> = Vec::new();
-        if count < 2 || first.destination == asked || self.renew_affinity(question, &head)? {
+        if count < 2 || first.destination == asked || self.renew_affinity(question, &frontend)? {
             return Ok(others);
         }
         for _ in 0..count.saturating_mul(ATTEMPTS).min(ATTEMPTS_MAX) {
-            self.renew_affinity(question, &head)?;
+            self.renew_affinity(question, &frontend)?;
             let outcome = self.follow(question, origin, asked, &mut Vec::new())?;
             let is_new = |held: &Outcome| held.destination != outcome.destination;
             if is_new(first) && others.iter().all(is_new) {

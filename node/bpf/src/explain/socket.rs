@@ -121,13 +121,13 @@ impl Explainer<'_> {
 
     /// A step that lists the ejected backends of the Service at a destination, if there are any.
     pub(super) fn ejections(&self, to: SocketAddr, proto: u8, inside: bool) -> Option<Step> {
-        let (head, _) = self.service_entry(to, proto, inside)?;
-        let inactive = (head.base.saturating_add(head.active)..).take(head.terminating as usize);
+        let (frontend, _) = self.service_entry(to, proto, inside)?;
+        let inactive = (frontend.base.saturating_add(frontend.active)..).take(frontend.terminating as usize);
         let rows = inactive.filter_map(|row| Some((row, self.rows.get(row)?)));
         let ejected = rows.filter(|(_, backend)| matches!(decode_row(backend).state, BackendState::Ejected(_)));
         let entries: Vec<_> = ejected.map(|(row, backend)| entry(BACKENDS.name, &row, &backend)).collect();
         let decision =
-            format!("this node avoids backends of Service {} that fail its probes", self.service_name(&head));
+            format!("this node avoids backends of Service {} that fail its probes", self.service_name(&frontend));
         (!entries.is_empty()).then(|| step("outlier detection", &decision, entries))
     }
 
@@ -143,8 +143,8 @@ impl Explainer<'_> {
         let at = program(destination);
         let mut tables = self.lookup(true, matches!(origin, Origin::Node));
         let mut key = service_key(asked, proto);
-        let mut head = Svc::default();
-        if !find(&tables, &mut key, &mut head) {
+        let mut frontend = Svc::default();
+        if !find(&tables, &mut key, &mut frontend) {
             let whole = SvcKey::address(destination.into());
             if !is_service_address(&tables, whole.addr) {
                 steps.push(step(at, "no Service has this address and port; not translated", Vec::new()));
@@ -156,15 +156,15 @@ impl Explainer<'_> {
             return Ok(Err(refused(asked, Metric::Rejected)));
         }
         let client = self.client(origin);
-        let count = if head.active > 0 { head.active } else { head.terminating };
-        tables.hash = is_hashed(&head, true).then(|| socket_hash(&key, &client, &self.config));
+        let count = if frontend.active > 0 { frontend.active } else { frontend.terminating };
+        tables.hash = is_hashed(&frontend, true).then(|| socket_hash(&key, &client, &self.config));
         // Unless a hash decides, any backend may be next, so they are tried as if they were equal.
-        let flags = head.flags & !(SVC_ROUND_ROBIN | SVC_LEAST_CONNECTIONS);
-        let tried = if tables.hash.is_some() { head } else { Svc { flags, slots: 0, ..head } };
+        let flags = frontend.flags & !(SVC_ROUND_ROBIN | SVC_LEAST_CONNECTIONS);
+        let tried = if tables.hash.is_some() { frontend } else { Svc { flags, slots: 0, ..frontend } };
         let mut chosen: Vec<(u32, Backend)> = Vec::new();
         for place in 0..count.clamp(1, BACKENDS_MAX) {
             tables.choose(place, count.max(1));
-            let mut picked = Selected { head: tried, ..Selected::default() };
+            let mut picked = Selected { frontend: tried, ..Selected::default() };
             match pick(&tables, &key, &mut picked, &client, Previous::default()) {
                 Selection::Backend if chosen.iter().any(|(row, _)| *row == picked.row) => {}
                 Selection::Backend => chosen.push((picked.row, picked.backend)),
@@ -173,7 +173,7 @@ impl Explainer<'_> {
                     let reason =
                         if failed == Selection::NoBackend { Metric::DropNoBackend } else { Metric::DropBackendRace };
                     let why = match failed {
-                        Selection::NoBackend if head.flags & SVC_REMOTE_ONLY != 0 => {
+                        Selection::NoBackend if frontend.flags & SVC_REMOTE_ONLY != 0 => {
                             "has the traffic policy Local and no backend on this node"
                         }
                         Selection::NoBackend => "has no backend",
@@ -181,42 +181,42 @@ impl Explainer<'_> {
                     };
                     let is_parked = proto == PROTO_UDP && failed == Selection::NoBackend;
                     let what = if is_parked { "datagrams are" } else { "the call is" };
-                    let decision = format!("Service {} {why}, so {what} refused", self.service_name(&head));
-                    steps.push(step(at, &decision, vec![entry(SVC.name, &key, &head)]));
+                    let decision = format!("Service {} {why}, so {what} refused", self.service_name(&frontend));
+                    steps.push(step(at, &decision, vec![entry(SVC.name, &key, &frontend)]));
                     return Ok(Err(refused(asked, reason)));
                 }
             }
         }
-        let mut entries = vec![entry(SVC.name, &key, &head)];
+        let mut entries = vec![entry(SVC.name, &key, &frontend)];
         let (row, backend) = chosen[0];
         entries.push(entry(BACKENDS.name, &row, &backend));
-        let held = AffinityKey { client, service: head.service };
-        let kept = if head.affinity_timeout_s == 0 { None } else { self.kernel.maps.affinity.get(&held)? };
+        let held = AffinityKey { client, service: frontend.service };
+        let kept = if frontend.affinity_timeout_s == 0 { None } else { self.kernel.maps.affinity.get(&held)? };
         let is_kept = chosen.len() == 1 && count > 1;
         entries.extend(kept.filter(|_| is_kept).map(|kept| entry(AFFINITY.name, &held, &kept)));
         let how = match (count, is_kept) {
             (1, _) => "its only backend".to_owned(),
             (_, true) if kept.is_none() && tables.hash.is_some() => "the backend of this client's hash".to_owned(),
             (_, true) => "this client's previous backend".to_owned(),
-            (count, false) => format!("one of {count} backends {}", method(&head)),
+            (count, false) => format!("one of {count} backends {}", method(&frontend)),
         };
         let to = SocketAddr::new(backend.addr.into(), backend.port.get());
-        steps.push(step(at, &format!("Service {}, {how}: {to}", self.service_name(&head)), entries));
+        steps.push(step(at, &format!("Service {}, {how}: {to}", self.service_name(&frontend)), entries));
         let to = |(_, backend): (u32, Backend)| SocketAddr::new(backend.addr.into(), backend.port.get());
         Ok(Ok(chosen.into_iter().map(to).collect()))
     }
 
-    pub(super) fn service_name(&self, head: &Svc) -> String {
-        let name = self.name(NAME_SERVICE, head.service);
+    pub(super) fn service_name(&self, frontend: &Svc) -> String {
+        let name = self.name(NAME_SERVICE, frontend.service);
         // A cluster IP shares the external addresses' list if both traffic policies are Local.
-        let name = if is_cluster_ip(head) { name.replace(" (external)", "") } else { name };
-        if name.is_empty() { format!("id {}", head.service) } else { name }
+        let name = if is_cluster_ip(frontend) { name.replace(" (external)", "") } else { name };
+        if name.is_empty() { format!("id {}", frontend.service) } else { name }
     }
 
     /// The entries of a Service's address and port, as packets from there find it.
     pub(super) fn service_entry(&self, to: SocketAddr, proto: u8, inside: bool) -> Option<(Svc, MapEntry)> {
-        let (mut key, mut head) = (service_key(to, proto), Svc::default());
-        find(&self.lookup(inside, false), &mut key, &mut head).then(|| (head, entry(SVC.name, &key, &head)))
+        let (mut key, mut frontend) = (service_key(to, proto), Svc::default());
+        find(&self.lookup(inside, false), &mut key, &mut frontend).then(|| (frontend, entry(SVC.name, &key, &frontend)))
     }
 
     /// The client's identity for session affinity: its netns cookie. Without a namespace path, the
@@ -234,18 +234,18 @@ impl Explainer<'_> {
 }
 
 /// How the backend of a socket is chosen, if no hash decides.
-fn method(head: &Svc) -> String {
-    let method = match decode_algorithm(head) {
+fn method(frontend: &Svc) -> String {
+    let method = match decode_algorithm(frontend) {
         Algorithm::RoundRobin => "by round robin",
         Algorithm::LeastConnections => "by least connections",
         Algorithm::Random | Algorithm::Maglev | Algorithm::SourceHash => "at random",
     };
-    format!("{method}{}", if head.slots == 0 || is_hashed(head, false) { "" } else { ", weighted" })
+    format!("{method}{}", if frontend.slots == 0 || is_hashed(frontend, false) { "" } else { ", weighted" })
 }
 
 /// Whether a frontend serves only clients inside the cluster.
-pub(super) const fn is_cluster_ip(head: &Svc) -> bool {
-    head.flags & (SVC_NODE_PORT | SVC_EXTERNAL) == 0
+pub(super) const fn is_cluster_ip(frontend: &Svc) -> bool {
+    frontend.flags & (SVC_NODE_PORT | SVC_EXTERNAL) == 0
 }
 
 /// The program that handles `connect` to an address.

@@ -71,9 +71,9 @@ fn check_memory(
         let mut all = spec.init_containers.iter().flatten().chain(&spec.containers);
         all.find(|held| held.name == name).map_or(0, |held| memory_limit(spec, held))
     };
-    let mut faults: Vec<String> =
+    let mut errors: Vec<String> =
         exceeded("pod", pod_cgroup, old.memory_limit_in_bytes, new.memory_limit_in_bytes).into_iter().collect();
-    faults.extend(containers.iter().filter_map(|(id, container)| {
+    errors.extend(containers.iter().filter_map(|(id, container)| {
         let name = &container.name;
         exceeded(
             &format!("container {name:?}"),
@@ -82,7 +82,7 @@ fn check_memory(
             limit(spec, name),
         )
     }));
-    match faults.as_slice() {
+    match errors.as_slice() {
         [] => Ok(()),
         [one] => Err(one.clone()),
         many => Err(format!("[{}]", many.join(", "))),

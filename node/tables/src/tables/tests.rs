@@ -8,7 +8,7 @@ use skep_netmodel::{Algorithm, Backend, BackendState, Frontend, ObjectName, Opti
 use super::*;
 use crate::{Dump, decode_services};
 
-const LIMITS: Limits = Limits { heads: 48, rows: 64, sources: 16, maglev: 2_400 };
+const LIMITS: Limits = Limits { frontends: 48, rows: 64, sources: 16, maglev: 2_400 };
 
 fn name(text: &str) -> PortName {
     PortName { service: ObjectName::new("ns", text), port: String::new(), external: false, v6: false }
@@ -46,7 +46,7 @@ fn set(spec: ServiceSpec) -> Change {
 /// The kernel's tables, to which plans are applied.
 #[derive(Default)]
 struct Kernel {
-    heads: BTreeMap<SvcKey, Svc>,
+    frontends: BTreeMap<SvcKey, Svc>,
     rows: Vec<Row>,
     tables: Vec<MaglevRow>,
     names: BTreeMap<u32, String>,
@@ -59,29 +59,29 @@ impl Kernel {
         self.tables.resize(LIMITS.maglev as usize, MaglevRow::default());
         self.names.extend(plan.names.iter().cloned());
         for (base, rows) in &plan.rows {
-            for head in self.heads.values() {
-                let end = head.base + head.active + head.terminating;
+            for frontend in self.frontends.values() {
+                let end = frontend.base + frontend.active + frontend.terminating;
                 assert!(
-                    base + rows.len() as u32 <= head.base || *base >= end,
+                    base + rows.len() as u32 <= frontend.base || *base >= end,
                     "rows of a live frontend were overwritten"
                 );
             }
             self.rows[*base as usize..*base as usize + rows.len()].copy_from_slice(rows);
         }
         for (base, table) in &plan.tables {
-            for head in self.heads.values().filter(|head| head.slots > 0) {
-                let end = head.maglev + head.slots.div_ceil(4);
+            for frontend in self.frontends.values().filter(|frontend| frontend.slots > 0) {
+                let end = frontend.maglev + frontend.slots.div_ceil(4);
                 assert!(
-                    base + table.len() as u32 <= head.maglev || *base >= end,
+                    base + table.len() as u32 <= frontend.maglev || *base >= end,
                     "the table of a live frontend was overwritten"
                 );
             }
             self.tables[*base as usize..*base as usize + table.len()].copy_from_slice(table);
         }
         self.sources.extend(&plan.sources);
-        self.heads.extend(plan.heads.iter().copied());
-        for key in &plan.removed_heads {
-            assert!(self.heads.remove(key).is_some());
+        self.frontends.extend(plan.frontends.iter().copied());
+        for key in &plan.removed_frontends {
+            assert!(self.frontends.remove(key).is_some());
         }
         for source in &plan.removed_sources {
             assert!(self.sources.remove(source));
@@ -89,12 +89,12 @@ impl Kernel {
         for id in &plan.removed_names {
             assert!(self.names.remove(id).is_some());
         }
-        assert!(self.heads.len() <= LIMITS.heads as usize);
+        assert!(self.frontends.len() <= LIMITS.frontends as usize);
     }
 
     fn dump(&self) -> Dump {
         Dump {
-            heads: self.heads.iter().map(|(key, head)| (*key, *head)).collect(),
+            frontends: self.frontends.iter().map(|(key, frontend)| (*key, *frontend)).collect(),
             rows: self.rows.clone(),
             tables: self.tables.clone(),
             names: self.names.clone().into_iter().collect(),
@@ -130,8 +130,8 @@ fn backends_are_written_to_a_new_range_before_their_frontend() {
          row 0 10.42.0.5:8080 of 1\n\
          row 1 10.42.0.7:8080 of 1\n\
          row 2 10.42.0.9:8080 terminating of 1\n\
-         head 0.0.0.0:30080/6 service 1 rows 0+2+1\n\
-         head 10.96.0.1:80/6 service 1 rows 0+2+1\n\
+         frontend 0.0.0.0:30080/6 service 1 rows 0+2+1\n\
+         frontend 10.96.0.1:80/6 service 1 rows 0+2+1\n\
          address 10.96.0.1\n"
     );
 }
@@ -145,7 +145,7 @@ fn a_changed_list_retires_the_former() {
         plan.to_string(),
         "row 1 10.42.0.5:8080 of 1\n\
          row 2 10.42.0.6:8080 of 1\n\
-         head 10.96.0.1:80/6 service 1 rows 1+2+0\n\
+         frontend 10.96.0.1:80/6 service 1 rows 1+2+0\n\
          retire 0+1\n"
     );
     assert!(tables.plan_changes(&[set(spec("web", 1, None, &active(&[5, 6])))]).unwrap().is_empty());
@@ -156,7 +156,7 @@ fn only_frontends_change_if_the_backends_do_not() {
     let mut tables = Tables::new(LIMITS);
     tables.plan_changes(&[set(spec("web", 1, Some(30_080), &active(&[5])))]).unwrap();
     let plan = tables.plan_changes(&[set(spec("web", 1, Some(30_081), &active(&[5])))]).unwrap();
-    assert_eq!(plan.to_string(), "head 0.0.0.0:30081/6 service 1 rows 0+1+0\ndelete 0.0.0.0:30080/6\n");
+    assert_eq!(plan.to_string(), "frontend 0.0.0.0:30081/6 service 1 rows 0+1+0\ndelete 0.0.0.0:30080/6\n");
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn an_address_may_pass_from_one_service_to_another_at_once() {
 
 #[test]
 fn a_table_too_small_is_refused_with_the_size_it_needs() {
-    let mut tables = Tables::new(Limits { heads: 4, rows: 4, sources: 2, maglev: 64 });
+    let mut tables = Tables::new(Limits { frontends: 4, rows: 4, sources: 2, maglev: 64 });
     tables.plan_changes(&[set(spec("a", 1, None, &active(&[1, 2, 3])))]).unwrap();
     let full = tables.plan_changes(&[set(spec("b", 2, None, &active(&[1, 2])))]).unwrap_err();
     assert_eq!(full.to_string(), "map BACKENDS holds 4 entries and needs at least 5");
@@ -181,7 +181,7 @@ fn a_table_too_small_is_refused_with_the_size_it_needs() {
     let plan = tables.plan_changes(&[set(spec("b", 2, None, &active(&[9])))]).unwrap();
     assert_eq!(
         plan.to_string(),
-        "name 2 ns/b\nrow 3 10.42.0.9:8080 of 2\nhead 10.96.0.2:80/6 service 2 rows 3+1+0\naddress 10.96.0.2\n"
+        "name 2 ns/b\nrow 3 10.42.0.9:8080 of 2\nfrontend 10.96.0.2:80/6 service 2 rows 3+1+0\naddress 10.96.0.2\n"
     );
 }
 
@@ -205,7 +205,7 @@ fn frontends_left_by_a_crash_keep_their_rows_until_rewritten() {
     let mut kernel = Kernel::default();
     kernel.apply(&tables.plan_changes(&[set(spec("a", 1, Some(30_001), &active(&[1])))]).unwrap());
     let mut plan = tables.plan_changes(&[set(spec("a", 1, Some(30_001), &active(&[1, 2])))]).unwrap();
-    plan.heads.truncate(1);
+    plan.frontends.truncate(1);
     kernel.apply(&plan);
     let mut restored = Tables::restore(LIMITS, &kernel.dump());
     for hosts in [&[3, 4][..], &[5], &[6, 7, 8]] {
@@ -231,12 +231,12 @@ fn an_address_as_a_whole_goes_with_its_last_port() {
     };
     kernel.apply(&tables.plan_changes(&[set(port(80)), set(port(81))]).unwrap());
     let whole = SvcKey::address(Ip::from(IpAddr::from([10, 96, 0, 1])));
-    assert_eq!(kernel.heads[&whole].flags, skep_abi::SVC_ADDRESS);
+    assert_eq!(kernel.frontends[&whole].flags, skep_abi::SVC_ADDRESS);
     kernel.apply(&tables.plan_changes(&[Change::Remove(name("p80"))]).unwrap());
-    assert!(kernel.heads.contains_key(&whole));
+    assert!(kernel.frontends.contains_key(&whole));
     let mut restored = Tables::restore(LIMITS, &kernel.dump());
     kernel.apply(&restored.plan_changes(&[Change::Remove(name("p81"))]).unwrap());
-    assert!(kernel.heads.is_empty());
+    assert!(kernel.frontends.is_empty());
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn source_ranges_precede_their_frontends_and_go_with_their_service() {
     assert_eq!(plan.to_string(), "delete source 192.0.2.0 of 1\n");
     kernel.apply(&plan);
     kernel.apply(&restored.plan_changes(&[Change::Remove(name("web"))]).unwrap());
-    assert!(kernel.sources.is_empty() && kernel.heads.is_empty());
+    assert!(kernel.sources.is_empty() && kernel.frontends.is_empty());
     let many: Vec<String> = (0..17).map(|byte| format!("10.{byte}.0.0/16")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     assert_eq!(restored.plan_changes(&[set(closed(&many))]).unwrap_err().map, "SOURCES");
@@ -279,8 +279,8 @@ fn maglev_tables_are_written_only_for_external_clients() {
          row 0 10.42.0.5:8080 of 1\n\
          row 1 10.42.0.6:8080 of 1\n\
          table 0+63\n\
-         head 0.0.0.0:30080/6 service 1 rows 0+2+0 by 251 slots from 0\n\
-         head 10.96.0.1:80/6 service 1 rows 0+2+0\n\
+         frontend 0.0.0.0:30080/6 service 1 rows 0+2+0 by 251 slots from 0\n\
+         frontend 10.96.0.1:80/6 service 1 rows 0+2+0\n\
          address 10.96.0.1\n"
     );
     kernel.apply(&plan);

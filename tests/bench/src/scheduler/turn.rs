@@ -15,7 +15,7 @@ use skep_benchmark::Unit;
 use skep_testkit::Process;
 use tokio::task::JoinSet;
 
-use super::Figure;
+use super::Measurement;
 use super::kubelets::{Kubelets, LEASES, lease};
 use super::workload::{PRIORITY, Scenario, Workload, node, node_name, pod_name};
 use crate::api::{IDLE_WAIT, PODS};
@@ -38,7 +38,7 @@ pub(super) async fn measure(
     peer: Option<&Path>,
     workload: Workload,
     within: Duration,
-) -> Result<Vec<Figure>> {
+) -> Result<Vec<Measurement>> {
     let server = Server::start_with(skep, &["--cluster-cidr", "10.128.0.0/9"]).await?;
     let connections = server.endpoint()?.connect_all(CONNECTIONS).await?;
     let mut admin = connections[0].clone();
@@ -63,7 +63,7 @@ pub(super) async fn measure(
     churning.try_join_next().transpose()?.transpose()?;
     drop(churning);
     let rate = bound as f64 / (end - began).as_secs_f64();
-    let mut figures = vec![
+    let mut measurements = vec![
         ("pods_rate", Unit::PerSecond, rate),
         ("pods_bound", Unit::Count, bound as f64),
         ("pod_cpu", Unit::Microseconds, (cpu()? - cpu_before).as_secs_f64() * 1e6 / bound as f64),
@@ -72,13 +72,13 @@ pub(super) async fn measure(
         kubelets.wait(Instant::now() + SETUP_WITHIN, |seen| seen.open_requests == 0).await?;
         tokio::time::sleep(IDLE_WAIT).await;
         let rss = server.rss()? + of_peer.map_or(Ok(0.0), |id| memory(id, "VmRSS:"))?;
-        figures.push(("rss", Unit::Mebibytes, rss / MIB));
+        measurements.push(("rss", Unit::Mebibytes, rss / MIB));
         let mut each = latencies(&connections, &mut kubelets, workload, rate / 2.0).await?;
         for (name, share) in [("latency_p50", 0.5), ("latency_p99", 0.99)] {
-            figures.push((name, Unit::Milliseconds, percentile_ms(&mut each, share)));
+            measurements.push((name, Unit::Milliseconds, percentile_ms(&mut each, share)));
         }
     }
-    Ok(figures)
+    Ok(measurements)
 }
 
 /// Creates the nodes and all pods, while no scheduler works.

@@ -154,6 +154,7 @@ fn pins_with_former_names_are_adopted() {
     node.kill();
     let (maps, links) = (node.pin_dir().join("maps"), node.pin_dir().join("links"));
     std::fs::rename(maps.join("CT_CACHE"), maps.join("CT_BRIEF")).unwrap();
+    std::fs::rename(maps.join("SVC_STATS"), maps.join("FIGURES")).unwrap();
     let names = std::fs::read_dir(&links).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let link = names.into_iter().find(|name| name.starts_with("xdp_")).unwrap();
     std::fs::rename(links.join(&link), links.join(link.replace("xdp_", "edge_"))).unwrap();

@@ -59,16 +59,16 @@ impl Sent {
 }
 
 /// The forwarded packet; `None` if it cannot be forwarded.
-fn relayed(mut packet: Vec<u8>, flow: &NatFlow) -> Option<Vec<u8>> {
+fn forwarded(mut packet: Vec<u8>, flow: &NatFlow) -> Option<Vec<u8>> {
     let frame = Frame::parse(&packet[..]).unwrap()?;
-    let relayed = Relayed::of(&frame, frame.ip.ports(&packet[..]).unwrap()?)?;
-    let at = relayed.checksum_at();
-    let mut head = [0; RELAY_V6_LEN];
-    let checksum = relayed.checksum(flow, [packet[at], packet[at + 1]]);
-    if !relayed.write(flow, [2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2], &mut head) {
+    let forwarded = XdpPacket::of(&frame, frame.ip.ports(&packet[..]).unwrap()?)?;
+    let at = forwarded.checksum_at();
+    let mut head = [0; XDP_V6_LEN];
+    let checksum = forwarded.checksum(flow, [packet[at], packet[at + 1]]);
+    if !forwarded.write(flow, [2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2], &mut head) {
         return None;
     }
-    let len = if frame.ip.v4 { RELAY_V4_LEN } else { RELAY_V6_LEN };
+    let len = if frame.ip.v4 { XDP_V4_LEN } else { XDP_V6_LEN };
     packet[..len].copy_from_slice(&head[..len]);
     packet[at..at + 2].copy_from_slice(&checksum);
     Some(packet)
@@ -101,23 +101,23 @@ proptest! {
     fn a_forwarded_packet_equals_a_freshly_built_one((from, to) in both()) {
         // Mapped IPv4 addresses are not valid in IPv6 packets.
         prop_assume!([from.dst.0, to.src.0, to.dst.0].iter().all(|ip| ip.is_v4() == from.src.0.is_v4()));
-        prop_assert_eq!(relayed(from.bytes(), &flow(&to)).unwrap(), to.bytes());
+        prop_assert_eq!(forwarded(from.bytes(), &flow(&to)).unwrap(), to.bytes());
     }
 
     #[test]
     fn partial_checksums_are_detected((sent, _) in both()) {
         let mut packet = sent.bytes();
         let frame = Frame::parse(&packet[..]).unwrap().unwrap();
-        let relayed = Relayed::of(&frame, frame.ip.ports(&packet[..]).unwrap().unwrap()).unwrap();
-        let (at, l4) = (relayed.checksum_at(), frame.ip.l4);
+        let forwarded = XdpPacket::of(&frame, frame.ip.ports(&packet[..]).unwrap().unwrap()).unwrap();
+        let (at, l4) = (forwarded.checksum_at(), frame.ip.l4);
         let addresses = if frame.ip.v4 { 26..34 } else { 22..54 };
         let len = ((packet.len() - l4) as u16).to_be_bytes();
         let partial = !full(&[&packet[addresses], &[0, sent.proto], &len]);
-        prop_assert!(relayed.is_partial(partial.to_be_bytes()));
+        prop_assert!(forwarded.is_partial(partial.to_be_bytes()));
         let whole = u16::from_be_bytes([packet[at], packet[at + 1]]);
-        prop_assert_eq!(relayed.is_partial(whole.to_be_bytes()), whole % u16::MAX == partial % u16::MAX);
+        prop_assert_eq!(forwarded.is_partial(whole.to_be_bytes()), whole % u16::MAX == partial % u16::MAX);
         packet[at] ^= 1;
-        prop_assert!(!relayed.is_partial((partial ^ 1).to_be_bytes()));
+        prop_assert!(!forwarded.is_partial((partial ^ 1).to_be_bytes()));
     }
 }
 
@@ -131,17 +131,17 @@ fn a_datagram_without_a_checksum_stays_without() {
     let mut packet = sent(PROTO_UDP).bytes();
     packet[V4_L4 + 6..V4_L4 + 8].fill(0);
     let to = Sent { dst: (Ip4([10, 0, 0, 1]).into(), 53), ..sent(PROTO_UDP) };
-    assert_eq!(relayed(packet, &flow(&to)).unwrap()[V4_L4 + 6..V4_L4 + 8], [0, 0]);
+    assert_eq!(forwarded(packet, &flow(&to)).unwrap()[V4_L4 + 6..V4_L4 + 8], [0, 0]);
 }
 
 #[test]
 fn fragments_options_and_expired_packets_are_not_forwarded() {
     let to = flow(&sent(PROTO_TCP));
-    assert!(relayed(Sent { hops: 1, ..sent(PROTO_TCP) }.bytes(), &to).is_none());
+    assert!(forwarded(Sent { hops: 1, ..sent(PROTO_TCP) }.bytes(), &to).is_none());
     let mut first = sent(PROTO_TCP).bytes();
     first[20] = 0x20;
-    assert!(relayed(first, &to).is_none());
+    assert!(forwarded(first, &to).is_none());
     let mut with_options = sent(PROTO_TCP).bytes();
     with_options[14] = 0x46;
-    assert!(relayed(with_options, &to).is_none());
+    assert!(forwarded(with_options, &to).is_none());
 }

@@ -1,12 +1,12 @@
 //! Per-CPU service stats and policy rule hit counters.
 
-/// Buckets of [`ServiceFigures::latency`].
+/// Buckets of [`ServiceStats::latency`].
 pub const LATENCY_BUCKETS: usize = 48;
 
-/// Value of `FIGURES`, by the service's id.
+/// Value of `SVC_STATS`, by the service's id.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ServiceFigures {
+pub struct ServiceStats {
     /// TCP connections that were established, UDP sockets that began to send to a backend, and
     /// flows that were translated per packet.
     pub connections: u64,
@@ -18,7 +18,7 @@ pub struct ServiceFigures {
     pub latency: [u32; LATENCY_BUCKETS],
 }
 
-impl Default for ServiceFigures {
+impl Default for ServiceStats {
     fn default() -> Self {
         Self { connections: 0, refused: 0, retransmits: 0, latency: [0; LATENCY_BUCKETS] }
     }

@@ -9,18 +9,18 @@ const V4_L4: usize = ETH_LEN + 20;
 const V6_L4: usize = ETH_LEN + 40;
 
 /// Bytes of an IPv4 packet up to its ports.
-pub const RELAY_V4_LEN: usize = V4_L4 + 4;
+pub const XDP_V4_LEN: usize = V4_L4 + 4;
 /// Bytes of an IPv6 packet up to its ports.
-pub const RELAY_V6_LEN: usize = V6_L4 + 4;
+pub const XDP_V6_LEN: usize = V6_L4 + 4;
 
 /// A packet that can be forwarded here: TCP or UDP, not fragmented, without IP options.
 #[derive(Clone, Copy, Debug)]
-pub struct Relayed<'f> {
+pub struct XdpPacket<'f> {
     frame: &'f Frame,
     ports: Ports,
 }
 
-impl<'f> Relayed<'f> {
+impl<'f> XdpPacket<'f> {
     /// `None` for any other packet.
     #[inline(always)]
     pub fn of(frame: &'f Frame, ports: Ports) -> Option<Self> {
@@ -68,7 +68,7 @@ impl<'f> Relayed<'f> {
     /// expired. Bytes of `head` behind the headers are not defined.
     #[inline(always)]
     pub fn write<const N: usize>(&self, flow: &NatFlow, dst: Mac, src: Mac, head: &mut [u8; N]) -> bool {
-        const { assert!(N >= RELAY_V6_LEN) };
+        const { assert!(N >= XDP_V6_LEN) };
         let Some(hop) = self.frame.hop(dst, src) else { return false };
         head[..HOP_LEN].copy_from_slice(&hop);
         let ports = if self.frame.ip.v4 {
@@ -96,6 +96,6 @@ impl<'f> Relayed<'f> {
 }
 
 #[cfg(test)]
-#[path = "relay/tests.rs"]
+#[path = "xdp/tests.rs"]
 #[allow(clippy::unwrap_used)]
 mod tests;
