@@ -155,19 +155,9 @@ fn run(verb: Verb) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Formats an error chain on one line. For an API error, prints only the message, because its
-/// `Display` includes the whole response.
+/// Formats an error chain on one line.
 fn describe(error: &anyhow::Error) -> String {
-    let mut parts = Vec::new();
-    for cause in error.chain() {
-        let boxed = || cause.downcast_ref::<Box<kube::Error>>().map(AsRef::as_ref);
-        if let Some(kube::Error::Api(status)) = cause.downcast_ref().or_else(boxed) {
-            parts.push(status.message.clone());
-            break;
-        }
-        parts.push(cause.to_string());
-    }
-    parts.join(": ")
+    skep_informer::describe(error.as_ref())
 }
 
 #[cfg(test)]

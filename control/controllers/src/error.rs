@@ -83,11 +83,10 @@ impl Error {
 
     /// The API server's message, for conditions and events.
     pub(crate) fn answer(&self) -> String {
-        match (self.status(), self) {
-            (Some(status), _) => status.message.clone(),
-            (None, Self::Api { source, .. }) => source.to_string(),
-            (None, Self::Unusable { message, .. }) => message.clone(),
-            (None, Self::NameTaken { .. } | Self::Cloud(_)) => self.to_string(),
+        match self {
+            Self::Api { source, .. } => skep_informer::describe(source),
+            Self::Unusable { message, .. } => message.clone(),
+            Self::NameTaken { .. } | Self::Cloud(_) => self.to_string(),
         }
     }
 }

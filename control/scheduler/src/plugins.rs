@@ -106,8 +106,7 @@ impl Plugin for DefaultBinder {
             let api: Api<Pod> = Api::namespaced(client.clone(), pod.namespace());
             match api.create_subresource::<_, Status>("binding", pod.name(), &PostParams::default(), &binding).await {
                 Ok(_) => Ok(true),
-                Err(kube::Error::Api(status)) => Err(status.message),
-                Err(error) => Err(error.to_string()),
+                Err(error) => Err(skep_informer::describe(&error)),
             }
         })
     }

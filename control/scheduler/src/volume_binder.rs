@@ -161,7 +161,7 @@ impl VolumeBinder {
                 let name = volume.metadata.name.clone().unwrap_or_default();
                 let api: Api<PersistentVolume> = Api::all(client.clone());
                 let written = api.replace(&name, &PostParams::default(), volume).await;
-                self.volumes.record(written.map_err(|error| error.to_string())?);
+                self.volumes.record(written.map_err(|error| skep_informer::describe(&error))?);
                 self.assumed().volumes.remove(&name);
             }
             Binding::Provision(claim) => {
@@ -169,7 +169,7 @@ impl VolumeBinder {
                 let namespace = claim.metadata.namespace.clone().unwrap_or_default();
                 let api: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &namespace);
                 let written = api.replace(&name, &PostParams::default(), claim).await;
-                self.claims.record(written.map_err(|error| error.to_string())?);
+                self.claims.record(written.map_err(|error| skep_informer::describe(&error))?);
                 self.assumed().claims.remove(&format!("{namespace}/{name}"));
             }
             Binding::Decided(_) => {}

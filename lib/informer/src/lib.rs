@@ -29,6 +29,7 @@
 mod cache;
 mod correlator;
 mod entry;
+mod error;
 mod index;
 mod informer;
 mod informers;
@@ -38,6 +39,7 @@ mod recorder;
 mod shared_watch;
 
 pub use cache::Change;
+pub use error::describe;
 pub use index::Index;
 pub use informer::{Informer, Watchable};
 pub use informers::Informers;

@@ -66,5 +66,5 @@ pub use watches::Watches;
 
 /// An error and its sources, on one line.
 fn chain(error: impl Into<anyhow::Error>) -> String {
-    format!("{:#}", error.into())
+    skep_informer::describe(error.into().as_ref())
 }

@@ -15,6 +15,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tonic::Status;
 
+use crate::service::failed;
 use crate::{Verify, v1};
 
 /// Polling interval. The kernel buffers about 13,000 events.
@@ -102,7 +103,7 @@ impl FlowWatchers {
         let full = || Status::resource_exhausted(format!("too many flow watchers: the limit is {WATCHES_MAX}"));
         *slot.ok_or_else(full)? = Some(watcher);
         if !slots.is_read {
-            let events = datapath.flow_events().map_err(|error| Status::internal(error.to_string()))?;
+            let events = datapath.flow_events().map_err(|error| failed(&error))?;
             let reader = Reader::new(self.clone(), sources, events);
             let thread = std::thread::Builder::new().name("flow-events".to_owned()).spawn(move || reader.run());
             thread.map_err(|error| Status::internal(error.to_string()))?;
@@ -120,7 +121,7 @@ impl FlowWatchers {
 impl Slots {
     fn write(&self, datapath: &Datapath) -> Result<(), Status> {
         let watches = self.watchers.each_ref().map(|slot| slot.as_ref().map(|one| one.watch).unwrap_or_default());
-        datapath.set_watches(&watches).map_err(|error| Status::internal(error.to_string()))
+        datapath.set_watches(&watches).map_err(|error| failed(&error))
     }
 }
 
@@ -136,8 +137,7 @@ fn send_history(mut watcher: Watcher, kernel: &Inspector, sources: Sources) -> R
     let mut decoder = Decoder { sources, runtime: Handle::current(), names: Names::default() };
     let message =
         |(event, count)| v1::FlowEvent { count: (count != 0).then_some(count), ..decoder.message(kernel, &event) };
-    let mut batch: Vec<_> =
-        kept.map_err(|error| Status::internal(error.to_string()))?.into_iter().map(message).collect();
+    let mut batch: Vec<_> = kept.map_err(|error| failed(&error))?.into_iter().map(message).collect();
     batch.retain(|event| watcher.wants(kernel, event));
     watcher.sender.try_send(batch).map_err(|error| Status::internal(error.to_string()))
 }
@@ -150,7 +150,7 @@ fn filter(wanted: &v1::WatchFlowsRequest, kernel: &Inspector, sources: &Sources)
         Err(_) => return Err(Status::invalid_argument(format!("{} is not a port", wanted.port))),
     };
     if !wanted.service.is_empty() {
-        let ids = kernel.service_ids(&wanted.service).map_err(|error| Status::internal(error.to_string()))?;
+        let ids = kernel.service_ids(&wanted.service).map_err(|error| failed(&error))?;
         if ids.is_empty() {
             return Err(Status::not_found(format!("there is no Service {}", wanted.service)));
         }

@@ -431,7 +431,7 @@ async fn follow(datapath: Weak<Datapath>, mut lines: DebugLines, sender: mpsc::S
     }
 }
 
-fn failed(error: &Error) -> Status {
+pub(crate) fn failed(error: &Error) -> Status {
     let mut text = error.to_string();
     let mut source = std::error::Error::source(error);
     while let Some(error) = source {

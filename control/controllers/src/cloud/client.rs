@@ -82,7 +82,10 @@ impl Plugin {
                     let path = PathAndQuery::try_from(format!("/skep.cloud.v1.Cloud/{method}"));
                     let (request, codec) = (tonic::Request::new(request), tonic_prost::ProstCodec::default());
                     let answer = client.unary(request, path.map_err(|error| error.to_string())?, codec).await;
-                    answer.map(tonic::Response::into_inner).map_err(|it| format!("{:?}: {}", it.code(), it.message()))
+                    answer.map(tonic::Response::into_inner).map_err(|status| {
+                        let cause = std::error::Error::source(&status).map(skep_informer::describe);
+                        format!("{:?}: {}", status.code(), cause.as_deref().unwrap_or(status.message()))
+                    })
                 }
             }
         };

@@ -79,7 +79,7 @@ impl Reconciler for Controller {
                     remains.contents.retain(|content| content.resource != *resource);
                     remains.contents.extend(content);
                 }
-                Err(error) => remains.content_failures.push(answer(&error)),
+                Err(error) => remains.content_failures.push(skep_informer::describe(&error)),
             }
         }
         if plan.finalize {
@@ -114,7 +114,7 @@ impl Controller {
     async fn remains(&self, namespace: &str) -> Remains {
         let discovery_failure = match self.client.list_api_groups_aggregated().await {
             Ok(groups) => unknown_resources(&groups),
-            Err(error) => Some(answer(&error)),
+            Err(error) => Some(skep_informer::describe(&error)),
         };
         let mut remains = Remains { discovery_failure, ..Remains::default() };
         let discovery = match Discovery::new(self.client.clone()).run_aggregated().await {
@@ -124,7 +124,7 @@ impl Controller {
                 return remains;
             }
             Err(error) => {
-                remains.discovery_failure = Some(answer(&error));
+                remains.discovery_failure = Some(skep_informer::describe(&error));
                 return remains;
             }
         };
@@ -135,7 +135,7 @@ impl Controller {
                     Ok(content) => remains.contents.extend(content),
                     Err(error) => {
                         remains.are_pods_unknown |= super::plan::is_pods(&resource);
-                        remains.content_failures.push(answer(&error));
+                        remains.content_failures.push(skep_informer::describe(&error));
                     }
                 }
             }
@@ -216,14 +216,6 @@ fn unknown_resources(groups: &APIGroupDiscoveryList) -> Option<String> {
              {listed}"
         )
     })
-}
-
-/// The API server's message, for conditions.
-fn answer(error: &kube::Error) -> String {
-    match error {
-        kube::Error::Api(status) => status.message.clone(),
-        other => other.to_string(),
-    }
 }
 
 #[cfg(test)]

@@ -126,8 +126,7 @@ async fn follow(client: Client, node: String, traffic: Weak<Traffic>) {
         let why = match request {
             Err(error) => error.to_string(),
             Ok(request) => match client.request_stream(request).await {
-                Err(kube::Error::Api(status)) => status.message.clone(),
-                Err(error) => error.to_string(),
+                Err(error) => skep_informer::describe(&error),
                 Ok(lines) => {
                     read(lines, &node, &traffic).await;
                     "the node stopped reporting".to_owned()

@@ -30,8 +30,7 @@ fn named(claim: &ResourceClaim) -> String {
 }
 
 fn failure(what: &str, claim: &ResourceClaim, error: kube::Error) -> String {
-    let why = if let kube::Error::Api(status) = &error { status.message.clone() } else { error.to_string() };
-    format!("{what} {}: {why}", named(claim))
+    format!("{what} {}: {}", named(claim), skep_informer::describe(&error))
 }
 
 /// Refreshes the cache.
