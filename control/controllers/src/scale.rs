@@ -8,6 +8,26 @@ use kube::api::{Api, DynamicObject, PostParams};
 use kube::core::{ApiResource, GroupVersionKind};
 use kube::{Client, Error};
 
+/// Why a scale cannot be read. The text is for conditions and events.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ScaleError {
+    #[error("no matches for kind {kind:?} in version {api_version:?}")]
+    NoKind { api_version: String, kind: String },
+    #[error("{}", skep_informer::describe(.0))]
+    Api(Box<Error>),
+}
+
+impl ScaleError {
+    /// Whether the object, or its `scale` subresource, does not exist.
+    pub(crate) fn is_not_found(&self) -> bool {
+        matches!(self, Self::Api(error) if is_not_found(error))
+    }
+}
+
+fn is_not_found(error: &Error) -> bool {
+    matches!(error, Error::Api(status) if status.code == 404)
+}
+
 /// Maps kinds to resources through discovery, and caches the result.
 pub(crate) struct Resources {
     client: Client,
@@ -19,22 +39,28 @@ impl Resources {
         Self { client, known: Mutex::default() }
     }
 
-    /// The resource of a kind. The error is a message for conditions and events.
-    pub(crate) async fn find(&self, api_version: &str, kind: &str) -> Result<ApiResource, String> {
+    /// The resource of a kind.
+    pub(crate) async fn find(&self, api_version: &str, kind: &str) -> Result<ApiResource, ScaleError> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         let key = GroupVersionKind::gvk(group, version, kind);
         if let Some(known) = self.known.lock().unwrap_or_else(PoisonError::into_inner).get(&key) {
             return Ok(known.clone());
         }
         let found = kube::discovery::pinned_kind(&self.client, &key).await;
-        let (resource, _) = found.map_err(|_| format!("no matches for kind {kind:?} in version {api_version:?}"))?;
+        let (resource, _) = found.map_err(|error| {
+            if matches!(error, Error::Discovery(_)) || is_not_found(&error) {
+                ScaleError::NoKind { api_version: api_version.to_owned(), kind: kind.to_owned() }
+            } else {
+                ScaleError::Api(error.into())
+            }
+        })?;
         self.known.lock().unwrap_or_else(PoisonError::into_inner).insert(key, resource.clone());
         Ok(resource)
     }
 
     /// Reads a scale.
-    pub(crate) async fn scale(&self, resource: &ApiResource, namespace: &str, name: &str) -> Result<Scale, String> {
-        self.api(resource, namespace).get_scale(name).await.map_err(|error| message(&error))
+    pub(crate) async fn scale(&self, resource: &ApiResource, namespace: &str, name: &str) -> Result<Scale, ScaleError> {
+        self.api(resource, namespace).get_scale(name).await.map_err(|error| ScaleError::Api(error.into()))
     }
 
     /// Writes a scale. It fails if the object has changed since the scale was read.
@@ -49,10 +75,26 @@ impl Resources {
     }
 }
 
-/// The API server's message, or else the transport error.
-pub(crate) fn message(error: &Error) -> String {
-    match error {
-        Error::Api(status) => status.message.clone(),
-        error => error.to_string(),
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use kube::client::Body;
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_unavailable_server_is_not_a_missing_kind() {
+        for (code, expected) in [(404, "no matches for kind \"Web\" in version \"a.test/v1\""), (503, "try later")] {
+            let api = tower::service_fn(move |_: http::Request<Body>| async move {
+                let status = json!({"status": "Failure", "code": code, "message": "try later"}).to_string();
+                Ok::<_, Infallible>(
+                    http::Response::builder().status(code).body(Body::from(status.into_bytes())).unwrap(),
+                )
+            });
+            let found = Resources::new(Client::new(api, "n")).find("a.test/v1", "Web").await;
+            assert_eq!(found.unwrap_err().to_string(), expected);
+        }
     }
 }

@@ -16,7 +16,7 @@ use crate::context::{Context, normal, now, wait, warning};
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, Writable, name, namespace, with_keys_of};
 use crate::owner::controller_of;
-use crate::scale::Resources;
+use crate::scale::{Resources, ScaleError};
 use crate::selection::PodsByLabel;
 
 pub(crate) async fn run(context: Context) {
@@ -130,7 +130,7 @@ impl Controller {
             if !sizes.contains_key(&owner.uid) {
                 let size = match self.size(namespace(pod.as_ref()), owner) {
                     Some(size) => Some(size),
-                    None => self.scale(namespace(pod.as_ref()), owner).await,
+                    None => self.scale(namespace(pod.as_ref()), owner).await.map_err(|error| error.to_string())?,
                 };
                 let unknown = || format!("found no controllers for pod {:?}", name(pod.as_ref()));
                 sizes.insert(owner.uid.clone(), size.ok_or_else(unknown)?);
@@ -141,11 +141,14 @@ impl Controller {
         Ok(by_top.into_values().fold(0, i32::saturating_add))
     }
 
-    /// The UID and the replicas of a custom resource with a `scale` subresource.
-    async fn scale(&self, namespace: &str, owner: &OwnerReference) -> Option<(String, i32)> {
-        let resource = self.resources.find(&owner.api_version, &owner.kind).await.ok()?;
-        let scale = self.resources.scale(&resource, namespace, &owner.name).await.ok()?;
-        Some((owner.uid.clone(), scale.spec?.replicas.unwrap_or(0)))
+    /// The UID and the replicas of a custom resource with a `scale` subresource. `None` if it is
+    /// gone or has no such subresource.
+    async fn scale(&self, namespace: &str, owner: &OwnerReference) -> Result<Option<(String, i32)>, ScaleError> {
+        let resource = self.resources.find(&owner.api_version, &owner.kind).await?;
+        match self.resources.scale(&resource, namespace, &owner.name).await {
+            Err(error) if error.is_not_found() => Ok(None),
+            scale => Ok(scale?.spec.map(|spec| (owner.uid.clone(), spec.replicas.unwrap_or(0)))),
+        }
     }
 
     /// The UID and the replicas of the top-level controller.

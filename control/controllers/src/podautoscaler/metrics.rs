@@ -9,7 +9,7 @@ use skep_registry::LabelSelector;
 
 use super::plan::Reading;
 use super::sample::{List, MetricValue, PodMetrics, Samples, millis, of_metric, of_resource, sum};
-use crate::scale::{Resources, message};
+use crate::scale::Resources;
 
 const CUSTOM: &str = "custom.metrics.k8s.io";
 
@@ -85,7 +85,7 @@ impl Metrics {
         };
         let query = [("metricLabelSelector", selector_of(metric)?)];
         let version = described.api_version.as_deref().unwrap_or_default();
-        let resource = resources.find(version, &described.kind).await.map_err(failed)?;
+        let resource = resources.find(version, &described.kind).await.map_err(|error| failed(error.to_string()))?;
         let plural = match resource.group.as_str() {
             "" => resource.plural,
             group => format!("{}.{group}", resource.plural),
@@ -136,7 +136,7 @@ impl Metrics {
         let separator = if pairs.is_empty() { "" } else { "?" };
         let request = Request::get(format!("{path}{separator}{}", pairs.join("&"))).body(Vec::new());
         let answer = self.client.request(request.map_err(|error| error.to_string())?).await;
-        answer.map_err(|error| message(&error))
+        answer.map_err(|error| skep_informer::describe(&error))
     }
 }
 

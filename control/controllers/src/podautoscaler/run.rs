@@ -17,7 +17,7 @@ use super::plan::{self, Failure, Measured, Observed, Plan};
 use crate::context::{Context, now};
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, namespace, with_keys_of};
-use crate::scale::Resources;
+use crate::scale::{Resources, ScaleError};
 
 /// The interval at which each autoscaler reads its metrics.
 const PERIOD: Duration = Duration::from_secs(15);
@@ -86,7 +86,7 @@ impl Reconciler for Controller {
         if self.memory().get(key).is_none_or(|memory| memory.uid != autoscaler.metadata.uid) {
             self.memory().insert(key.clone(), Memory { uid: autoscaler.metadata.uid.clone(), ..Memory::default() });
         }
-        let scale = self.scale(&autoscaler).await;
+        let scale = self.scale(&autoscaler).await.map_err(|error| error.to_string());
         let current = scale.as_ref().ok().and_then(|scale| scale.spec.as_ref()?.replicas).unwrap_or(0);
         let measured = match &scale {
             Ok(scale) if plan::needs_metrics(&autoscaler, current) => Some(self.measure(key, &autoscaler, scale).await),
@@ -108,7 +108,8 @@ impl Reconciler for Controller {
         };
         let version = target.api_version.as_deref().unwrap_or_default();
         let resource = self.resources.find(version, &target.kind).await;
-        let resource = resource.map_err(|message| Error::Unusable { object: key.to_string(), message })?;
+        let resource =
+            resource.map_err(|error| Error::Unusable { object: key.to_string(), message: error.to_string() })?;
         let mut scale = scale.clone();
         scale.spec.get_or_insert_default().replicas = Some(*replicas);
         self.resources.set_scale(&resource, &scale).await.map_err(failed)
@@ -121,6 +122,9 @@ impl Reconciler for Controller {
         plan: &Plan,
         applied: &Result<(), Error>,
     ) -> Result<Requeue, Error> {
+        if applied.as_ref().is_err_and(Error::is_conflict) {
+            return Ok(Requeue::RateLimited("the target changed while its metrics were read"));
+        }
         let written = applied.as_ref().copied().map_err(Error::answer);
         let Plan { status, history, events, .. } = plan.concluded(written, observed.now);
         if let Some(memory) = self.memory().get_mut(key) {
@@ -139,7 +143,7 @@ impl Controller {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn scale(&self, autoscaler: &HorizontalPodAutoscaler) -> Result<Scale, String> {
+    async fn scale(&self, autoscaler: &HorizontalPodAutoscaler) -> Result<Scale, ScaleError> {
         let target = &autoscaler.spec.scale_target_ref;
         let resource = self.resources.find(target.api_version.as_deref().unwrap_or_default(), &target.kind).await?;
         self.resources.scale(&resource, namespace(autoscaler), &target.name).await
