@@ -17,13 +17,12 @@ use skep_registry::Registry;
 
 pub use skep_rbac::Action;
 
-pub(crate) use self::escalation::check_grant;
+pub(crate) use self::escalation::{GrantError, check_grant};
 use self::node::Nodes;
 pub(crate) use self::node::is_own_lease;
 use self::order::Mode;
 pub(crate) use self::order::Order;
 use self::roles::Roles;
-use self::webhook::Verdict;
 use crate::cache::EventHandler;
 use crate::object::Served;
 use crate::request::UserInfo;
@@ -40,6 +39,33 @@ pub enum Decision {
     Allowed(Reason),
     /// No authorizer allows the action. The text explains why, and may be empty.
     NoOpinion(String),
+    /// A webhook denies the action, so later authorizers were skipped.
+    Denied(String),
+    /// A webhook failed, and no other authorizer allows the action.
+    Failed {
+        /// The webhook that failed.
+        error: String,
+        /// Whether its failure policy is `Deny`.
+        is_denied: bool,
+    },
+}
+
+impl Decision {
+    /// The response to a request that is not allowed: 403, or 500 if an authorizer failed, as in
+    /// `k8s.io/apiserver/pkg/endpoints/filters`.
+    pub(crate) fn check(self, user: &UserInfo, action: &Action<'_>) -> Result<(), ApiError> {
+        let why = match self {
+            Self::Allowed(_) => return Ok(()),
+            Self::Failed { error, .. } => return Err(ApiError::internal(&error)),
+            Self::NoOpinion(why) | Self::Denied(why) => refusal(user, action, &why),
+        };
+        Err(match action {
+            Action::Resource { group, resource, name, .. } => {
+                ApiError::forbidden(resource, group, name.unwrap_or_default(), &why)
+            }
+            Action::Path { .. } => ApiError::forbidden_path(&why),
+        })
+    }
 }
 
 /// Why an action is allowed.
@@ -132,13 +158,16 @@ impl Authorizers {
             return Ok(self.decide_selection(user, action, selected_node));
         };
         let own = |mode: &&Mode| !matches!(mode, Mode::Webhook(_));
-        let mut why = Vec::new();
+        let (mut why, mut failure) = (Vec::new(), None);
         for (place, mode) in order.0.iter().enumerate() {
             let reason = match mode {
                 Mode::Webhook(webhook) => match webhook.decide(user, action).await {
-                    Verdict::Allowed(why) => return Ok(Decision::Allowed(Reason::Webhook(why))),
-                    Verdict::Denied(why) => return Ok(Decision::NoOpinion(why)),
-                    Verdict::NoOpinion(why) => why,
+                    Decision::NoOpinion(why) => why,
+                    failed @ Decision::Failed { is_denied: false, .. } => {
+                        failure = Some(failed);
+                        continue;
+                    }
+                    decision => return Ok(decision),
                 },
                 mode => match ask(mode) {
                     Ok(reason) => return Ok(Decision::Allowed(reason)),
@@ -155,7 +184,7 @@ impl Authorizers {
             };
             why.extend(Some(reason).filter(|reason| !reason.is_empty()));
         }
-        Ok(Decision::NoOpinion(why.join("\n")))
+        Ok(failure.unwrap_or_else(|| Decision::NoOpinion(why.join("\n"))))
     }
 
     /// Consults an authorizer other than a webhook.

@@ -8,7 +8,7 @@ use skep_registry::{Errors, Object, Path as FieldPath, Scope, Subresource};
 use self::encoder::{Include, ResponseEncoder};
 use crate::admission::{Attributes, Operation, Request, Untyped};
 use crate::authn::TokenAuthenticator;
-use crate::authz::{Action, Authorizers, Decision, refusal};
+use crate::authz::{Action, Authorizers};
 use crate::object::{Cached, Served};
 use crate::request::info::{RequestInfo, Verb};
 use crate::request::{Call, Selection, UserInfo, input, query};
@@ -235,10 +235,7 @@ async fn authorize_creation(context: &Context<'_>, user: &UserInfo, target: &Tar
     let (group, resource, name) = (&*target.served.group, &*target.served.plural, target.name.as_str());
     let namespace = target.namespace.as_deref();
     let action = Action::Resource { verb: "create", group, resource, subresource: "", namespace, name: Some(name) };
-    match context.authorizers.authorize(&context.writer.storage, user, &action).await? {
-        Decision::Allowed(_) => Ok(()),
-        Decision::NoOpinion(why) => Err(ApiError::forbidden(resource, group, name, &refusal(user, &action, &why))),
-    }
+    context.authorizers.authorize(&context.writer.storage, user, &action).await?.check(user, &action)
 }
 
 /// Creates an object that an update did not find. Drops the resource version, which belonged to a

@@ -333,7 +333,9 @@ impl skep_admission_policy::Authorizer for UserAccess<'_> {
         };
         match self.authorizers.decide(account.as_ref().unwrap_or(self.user), &action) {
             authz::Decision::Allowed(reason) => Decision { allowed: true, reason: reason.to_string() },
-            authz::Decision::NoOpinion(reason) => Decision { allowed: false, reason },
+            authz::Decision::NoOpinion(reason)
+            | authz::Decision::Denied(reason)
+            | authz::Decision::Failed { error: reason, .. } => Decision { allowed: false, reason },
         }
     }
 }

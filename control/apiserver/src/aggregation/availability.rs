@@ -190,23 +190,35 @@ impl Prober {
     async fn discover(&self, remote: &Remote) -> Result<Document, String> {
         let root = remote.root();
         let list = self.document(remote, &root).await?;
-        // Not every server has OpenAPI documents.
-        let index = self.document(remote, "/openapi/v3").await.ok();
-        let mut document = Document::new(&list, index.as_ref(), &root);
+        let list = list.ok_or_else(|| format!("bad status from {}{root}: 404", remote.server.url()))?;
+        let index = self.document(remote, "/openapi/v3").await;
+        let mut document = Document::new(&list, index.as_ref().ok().and_then(Option::as_ref), &root);
         let held = self.aggregator.last_document(&remote.name).map(|held| held.openapi.clone());
-        document.openapi.v2 = match held {
+        if index.is_err() {
+            document.openapi.v3 = held.as_ref().and_then(|held| held.v3.clone());
+        }
+        match held {
             // An unchanged hash in the URL means an unchanged document.
-            Some(held) if held.v3.is_some() && held.v3 == document.openapi.v3 => held.v2,
-            _ => self.document(remote, "/openapi/v2").await.ok().map(Arc::new),
-        };
+            Some(held) if held.v2.is_some() && held.v3.is_some() && held.v3 == document.openapi.v3 => {
+                document.openapi = held;
+            }
+            _ => match (self.document(remote, "/openapi/v2").await, held) {
+                // The old hash stays too, so that the next probe tries again.
+                (Err(_), Some(held)) if held.v2.is_some() => document.openapi = held,
+                (v2, _) => document.openapi.v2 = v2.ok().flatten().map(Arc::new),
+            },
+        }
         Ok(document)
     }
 
-    async fn document(&self, remote: &Remote, path: &str) -> Result<Value, String> {
+    /// `None` if the server has no such document.
+    async fn document(&self, remote: &Remote, path: &str) -> Result<Option<Value>, String> {
         let url = format!("{}{path}", remote.server.url());
         let answer = read(&self.aggregator, remote, path).await.map_err(|why| format!("Get {url:?}: {why}"))?;
-        if !answer.status().is_success() {
-            return Err(format!("bad status from {url}: {}", answer.status().as_u16()));
+        match answer.status().as_u16() {
+            200..300 => {}
+            404 => return Ok(None),
+            code => return Err(format!("bad status from {url}: {code}")),
         }
         let body = Limited::new(answer.into_body(), DOCUMENT_LEN_MAX).collect().await;
         let body = body.map_err(|error| format!("Get {url:?}: {error}"))?;

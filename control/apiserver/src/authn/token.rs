@@ -23,6 +23,24 @@ const GROUP: &str = "system:bootstrappers";
 const ID_LEN: usize = 6;
 const SECRET_LEN: usize = 16;
 
+/// Why a token does not authenticate anyone.
+pub(crate) enum ReviewError {
+    /// The token is unknown, expired or for another audience.
+    Invalid(String),
+    /// The store is unavailable, so the token may be valid. Clients must not discard it.
+    Unavailable(ApiError),
+}
+
+impl ReviewError {
+    fn invalid(why: &str) -> Self {
+        Self::Invalid(if why.is_empty() {
+            "invalid bearer token".to_owned()
+        } else {
+            format!("[invalid bearer token, {why}]")
+        })
+    }
+}
+
 /// Authenticates bearer tokens.
 pub(crate) struct TokenAuthenticator {
     secrets: Option<Served>,
@@ -56,7 +74,8 @@ impl TokenAuthenticator {
         let Some(token) = bearer(headers) else { return Ok(None) };
         match self.review(storage, token, &[], connection).await {
             Ok((user, _)) => Ok(Some(user)),
-            Err(why) => {
+            Err(ReviewError::Unavailable(error)) => Err(error),
+            Err(ReviewError::Invalid(why)) => {
                 tracing::debug!(why, "rejected a bearer token");
                 Err(ApiError::unauthorized())
             }
@@ -64,14 +83,14 @@ impl TokenAuthenticator {
     }
 
     /// The user of a token, and those of `audiences` for which it is valid. An empty `audiences`
-    /// means this server's own. The error says why the token is invalid.
+    /// means this server's own.
     pub(crate) async fn review(
         &self,
         storage: &Storage,
         token: &str,
         audiences: &[String],
         connection: Option<&Connection>,
-    ) -> Result<(UserInfo, Vec<String>), String> {
+    ) -> Result<(UserInfo, Vec<String>), ReviewError> {
         let own = self.accounts.audiences();
         let audiences = if audiences.is_empty() { own } else { audiences };
         let now = Timestamp::now();
@@ -82,7 +101,7 @@ impl TokenAuthenticator {
                 let configured = self.configured.load_full();
                 match configured.authenticate(token, now).await {
                     Some(Ok(user)) if !good.is_empty() => return Ok((user, good)),
-                    Some(Err(why)) => return Err(format!("[invalid bearer token, {why}]")),
+                    Some(Err(why)) => return Err(ReviewError::invalid(&why)),
                     _ => split(token).is_some(),
                 }
             }
@@ -90,7 +109,7 @@ impl TokenAuthenticator {
         };
         // The cache may lag behind the object to which the token is bound.
         if may_be_ours {
-            storage.catch_up().await.map_err(|error| error.to_string())?;
+            storage.catch_up().await.map_err(ReviewError::Unavailable)?;
         }
         let error = match self.accounts.authenticate(&storage.cache, token, audiences, now, connection) {
             Ok(found) => return Ok(found),
@@ -101,13 +120,13 @@ impl TokenAuthenticator {
         }
         let why = match (error, self.webhook.as_ref().map(|webhook| webhook.load_full())) {
             (TokenError::Invalid(why), _) => why,
-            (TokenError::OtherIssuer, Some(webhook)) => match webhook.authenticate(token, audiences).await {
+            (TokenError::OtherIssuer, Some(webhook)) => match webhook.authenticate(token, audiences, own).await {
                 Ok(found) => return Ok(found),
                 Err(why) => why,
             },
             (TokenError::OtherIssuer, None) => String::new(),
         };
-        Err(if why.is_empty() { "invalid bearer token".to_owned() } else { format!("[invalid bearer token, {why}]") })
+        Err(ReviewError::invalid(&why))
     }
 
     fn bootstrap(&self, storage: &Storage, token: &str) -> Option<UserInfo> {

@@ -10,6 +10,14 @@ use crate::request::UserInfo;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
+/// Why a role or a binding is refused.
+pub(crate) enum GrantError {
+    /// The binding's role does not exist, so its permissions are unknown.
+    RoleNotFound(skep_rbac::RoleNotFound),
+    /// The text lists the permissions that the author lacks.
+    Escalation(String),
+}
+
 /// Checks a role or a binding before it is written. Other objects pass. The error follows `… is
 /// forbidden: `.
 pub(crate) fn check_grant(
@@ -17,7 +25,7 @@ pub(crate) fn check_grant(
     user: &UserInfo,
     new: &dyn Object,
     old: Option<&dyn Object>,
-) -> Result<(), String> {
+) -> Result<(), GrantError> {
     if user.is_in(MASTERS) {
         return Ok(());
     }
@@ -76,26 +84,32 @@ impl Author<'_> {
         self.may("escalate", resource, name)
     }
 
-    fn writes_role(&self, resource: &str, name: &str, rules: Option<&[PolicyRule]>, same: bool) -> Result<(), String> {
+    fn writes_role(
+        &self,
+        resource: &str,
+        name: &str,
+        rules: Option<&[PolicyRule]>,
+        same: bool,
+    ) -> Result<(), GrantError> {
         if same || self.may_escalate(resource, name) {
             return Ok(());
         }
         self.covers(rules.unwrap_or_default())
     }
 
-    fn writes_binding(&self, role: &RoleRef, same: bool) -> Result<(), String> {
+    fn writes_binding(&self, role: &RoleRef, same: bool) -> Result<(), GrantError> {
         let of_cluster = role.kind == "ClusterRole";
         if same || self.may("bind", if of_cluster { "clusterroles" } else { "roles" }, &role.name) {
             return Ok(());
         }
         let namespace = self.namespace.filter(|_| !of_cluster).map(str::to_owned);
         let rules = self.authorizers.role(&RoleKey { namespace, name: role.name.clone() });
-        let rules = rules.map_err(|missing| missing.to_string())?;
+        let rules = rules.map_err(GrantError::RoleNotFound)?;
         self.covers(&rules)
     }
 
     /// Checks that the author has all permissions in `rules`. The error lists the missing ones.
-    fn covers(&self, rules: &[PolicyRule]) -> Result<(), String> {
+    fn covers(&self, rules: &[PolicyRule]) -> Result<(), GrantError> {
         let (held, unknown) = self.authorizers.rules(self.user, self.namespace);
         let missing = skep_rbac::missing_rules(&held, rules);
         if missing.is_empty() {
@@ -112,6 +126,6 @@ impl Author<'_> {
             let unknown: Vec<String> = unknown.iter().map(ToString::to_string).collect();
             text.push_str(&format!("; resolution errors: [{}]", unknown.join(" ")));
         }
-        Err(text)
+        Err(GrantError::Escalation(text))
     }
 }

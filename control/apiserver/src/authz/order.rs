@@ -205,8 +205,8 @@ impl Webhook {
         let condition =
             |condition: &Condition| MatchCondition { name: String::new(), expression: condition.expression.clone() };
         let conditions: Vec<_> = self.match_conditions.iter().map(condition).collect();
-        let policy = if self.failure_policy == "Deny" { "Fail" } else { "Ignore" };
-        Ok(Conditions::new(Some(&conditions), Some(policy)))
+        // The authorizer applies its own failure policy to errors.
+        Ok(Conditions::new(Some(&conditions), Some("Fail")))
     }
 }
 

@@ -13,6 +13,7 @@ use skep_clock::InstantExt as _;
 use skep_rbac::Action;
 use tokio::time::Instant;
 
+use super::{Decision, Reason};
 use crate::extension::WebhookServer;
 use crate::request::UserInfo;
 
@@ -20,15 +21,6 @@ use crate::request::UserInfo;
 const CACHE_LEN_MAX: usize = 8_192;
 /// Longer requests are not cached, so that clients cannot exhaust memory.
 const KEY_LEN_MAX: usize = 10_000;
-
-/// A webhook's decision.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
-    Allowed(String),
-    /// Later authorizers are skipped.
-    Denied(String),
-    NoOpinion(String),
-}
 
 pub(super) struct WebhookAuthorizer {
     pub name: String,
@@ -41,7 +33,7 @@ pub(super) struct WebhookAuthorizer {
     /// Whether a failed call denies the request.
     pub denies_on_failure: bool,
     pub conditions: Conditions,
-    pub known: Mutex<HashMap<String, (Instant, Verdict)>>,
+    pub known: Mutex<HashMap<String, (Instant, Decision)>>,
 }
 
 /// Match conditions of authorizers have no authorizer.
@@ -85,41 +77,43 @@ fn spec(user: &UserInfo, action: &Action<'_>) -> SubjectAccessReviewSpec {
 }
 
 impl WebhookAuthorizer {
-    pub(super) async fn decide(&self, user: &UserInfo, action: &Action<'_>) -> Verdict {
+    pub(super) async fn decide(&self, user: &UserInfo, action: &Action<'_>) -> Decision {
         let spec = spec(user, action);
         let request = serde_json::to_value(&spec).unwrap_or_default();
         match self.matches(&request) {
             Ok(true) => {}
-            Ok(false) => return Verdict::NoOpinion(String::new()),
-            Err(why) => return Verdict::Denied(why),
+            Ok(false) => return Decision::NoOpinion(String::new()),
+            Err(error) => return self.failed(&error),
         }
         let key = request.to_string();
-        if let Some((until, verdict)) = self.known().get(&key)
+        if let Some((until, decision)) = self.known().get(&key)
             && Instant::now() < *until
         {
-            return verdict.clone();
+            return decision.clone();
         }
         let review = SubjectAccessReview { spec, ..SubjectAccessReview::default() };
-        let answer = self.server.post::<SubjectAccessReview>(&review, self.timeout).await;
+        let answer = self.server.review(&review, self.timeout).await;
         let status = match answer {
             Ok(review) => review.status.unwrap_or_default(),
-            Err(error) => {
-                tracing::error!(webhook = self.name, %error, "authorization webhook failed; using failurePolicy");
-                let why = format!("webhook {:?} failed", self.name);
-                return if self.denies_on_failure { Verdict::Denied(why) } else { Verdict::NoOpinion(why) };
-            }
+            Err(error) => return self.failed(&error.to_string()),
         };
         let reason = status.reason.unwrap_or_default();
-        let (verdict, ttl) = match (status.allowed, status.denied.unwrap_or_default()) {
-            (true, false) => (Verdict::Allowed(reason), self.authorized_ttl),
-            (false, false) => (Verdict::NoOpinion(reason), self.unauthorized_ttl),
+        let (decision, ttl) = match (status.allowed, status.denied.unwrap_or_default()) {
+            (true, false) => (Decision::Allowed(Reason::Webhook(reason)), self.authorized_ttl),
+            (false, false) => (Decision::NoOpinion(reason), self.unauthorized_ttl),
             // Upstream rejects a response that both allows and denies.
-            (_, true) => (Verdict::Denied(reason), self.unauthorized_ttl),
+            (_, true) => (Decision::Denied(reason), self.unauthorized_ttl),
         };
         if key.len() <= KEY_LEN_MAX && !ttl.is_zero() {
-            self.remember(key, Instant::now().plus(ttl), verdict.clone());
+            self.remember(key, Instant::now().plus(ttl), decision.clone());
         }
-        verdict
+        decision
+    }
+
+    /// The cause is only logged, because it may contain internal addresses.
+    fn failed(&self, error: &str) -> Decision {
+        tracing::error!(webhook = self.name, error, "authorization webhook failed; using failurePolicy");
+        Decision::Failed { error: format!("webhook {:?} failed", self.name), is_denied: self.denies_on_failure }
     }
 
     fn matches(&self, request: &Value) -> Result<bool, String> {
@@ -129,7 +123,7 @@ impl WebhookAuthorizer {
         self.conditions.matches(&input)
     }
 
-    fn remember(&self, key: String, until: Instant, verdict: Verdict) {
+    fn remember(&self, key: String, until: Instant, decision: Decision) {
         let mut known = self.known();
         if known.len() >= CACHE_LEN_MAX {
             let now = Instant::now();
@@ -138,10 +132,10 @@ impl WebhookAuthorizer {
                 known.clear();
             }
         }
-        known.insert(key, (until, verdict));
+        known.insert(key, (until, decision));
     }
 
-    fn known(&self) -> std::sync::MutexGuard<'_, HashMap<String, (Instant, Verdict)>> {
+    fn known(&self) -> std::sync::MutexGuard<'_, HashMap<String, (Instant, Decision)>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -14,22 +14,27 @@ pub(crate) enum CallError {
     #[error("{method} \"{url}\": {reason}")]
     Unreachable { method: &'static str, url: String, reason: String },
     /// The response has an error status.
-    #[error("{0}")]
-    Refused(String),
+    #[error("{message}")]
+    Refused { code: StatusCode, message: String },
     /// The response is not the expected document.
     #[error("failed to decode response: {0}")]
     Malformed(#[source] serde_json::Error),
 }
 
 impl CallError {
+    /// Whether the server asks for a retry, as in `k8s.io/apiserver/pkg/util/webhook`.
+    pub(super) fn is_transient(&self) -> bool {
+        matches!(self, Self::Refused { code, .. } if matches!(code.as_u16(), 429 | 500 | 504))
+    }
+
     pub(super) fn refused(code: StatusCode, answer: &[u8]) -> Self {
         let status: Option<Status> = serde_json::from_slice(answer).ok();
         if let Some(message) = status.filter(|status| status.status.is_some()).and_then(|status| status.message) {
-            return Self::Refused(message);
+            return Self::Refused { code, message };
         }
         let text = String::from_utf8_lossy(answer);
         let text = if answer.is_empty() { "unknown" } else { text.trim() };
-        Self::Refused(match code {
+        let message = match code {
             StatusCode::BAD_REQUEST => "the server rejected our request for an unknown reason".to_owned(),
             StatusCode::UNAUTHORIZED => "the server has asked for the client to provide credentials".to_owned(),
             StatusCode::NOT_FOUND => "the server could not find the requested resource".to_owned(),
@@ -57,7 +62,8 @@ impl CallError {
                 "the server responded with the status code {} but did not return more information",
                 code.as_u16()
             ),
-        })
+        };
+        Self::Refused { code, message }
     }
 }
 

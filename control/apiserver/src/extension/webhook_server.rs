@@ -16,6 +16,9 @@ use serde::{Deserialize, Serialize};
 use crate::cache::Cache;
 use crate::extension::{Address, CallError, ExtensionClients, ExtensionServer, Trust};
 
+/// The delays between the attempts of a review, as in upstream.
+const RETRY_DELAYS_MS: [u64; 4] = [500, 750, 1125, 1688];
+
 /// A server with its CA, and with the client certificate for it.
 pub(crate) struct WebhookServer {
     clients: ExtensionClients,
@@ -122,6 +125,22 @@ impl WebhookServer {
         timeout: Duration,
     ) -> Result<T, CallError> {
         self.clients.post(&self.server, document, timeout).await
+    }
+
+    /// Posts a TokenReview or a SubjectAccessReview, and retries transient errors.
+    pub(crate) async fn review<T: Serialize + DeserializeOwned>(
+        &self,
+        review: &T,
+        timeout: Duration,
+    ) -> Result<T, CallError> {
+        for delay_ms in RETRY_DELAYS_MS {
+            match self.post(review, timeout).await {
+                Err(error) if error.is_transient() => {}
+                answer => return answer,
+            }
+            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+        }
+        self.post(review, timeout).await
     }
 }
 

@@ -23,6 +23,7 @@ use skep_registry::{Object, typed_mut};
 
 use super::encoder;
 use crate::admission::{Attributes, Operation};
+use crate::authn::ReviewError;
 use crate::authz::{Decision, missing_text};
 use crate::object::Served;
 use crate::request::info::RequestInfo;
@@ -157,7 +158,8 @@ async fn token(context: &Context<'_>, object: &mut dyn Object) -> Result<Option<
             user: Some(user_info(&user)),
             error: None,
         },
-        Err(why) => TokenReviewStatus {
+        Err(ReviewError::Unavailable(error)) => return Err(error),
+        Err(ReviewError::Invalid(why)) => TokenReviewStatus {
             user: Some(authentication::UserInfo::default()),
             error: Some(why),
             ..TokenReviewStatus::default()
@@ -209,12 +211,14 @@ async fn access(
         }
         (None, None) => Decision::NoOpinion(String::new()),
     };
-    let (allowed, reason) = match decision {
-        Decision::Allowed(reason) => (true, reason.to_string()),
-        Decision::NoOpinion(why) => (false, why),
+    let (allowed, is_denied, reason, evaluation_error) = match decision {
+        Decision::Allowed(reason) => (true, false, reason.to_string(), None),
+        Decision::NoOpinion(why) => (false, false, why, None),
+        Decision::Denied(why) => (false, true, why, None),
+        Decision::Failed { error, is_denied } => (false, is_denied, String::new(), Some(error)),
     };
     let reason = Some(reason).filter(|reason| !reason.is_empty());
-    Ok(SubjectAccessReviewStatus { allowed, reason, ..SubjectAccessReviewStatus::default() })
+    Ok(SubjectAccessReviewStatus { allowed, denied: is_denied.then_some(true), reason, evaluation_error })
 }
 
 async fn rules(context: &Context<'_>, user: &UserInfo, object: &mut dyn Object) -> Result<Option<Value>, ApiError> {

@@ -222,11 +222,7 @@ async fn privileges_cannot_be_escalated() {
     bindings.create(&PostParams::default(), &binding("Role", "held")).await.unwrap();
     assert_eq!(refused(bindings.create(&PostParams::default(), &binding("ClusterRole", "cluster-admin")).await).0, 403);
     let (code, message) = refused(bindings.create(&PostParams::default(), &binding("Role", "none")).await);
-    assert_eq!(
-        (code, message.ends_with("role.rbac.authorization.k8s.io \"none\" not found")),
-        (403, true),
-        "{message}"
-    );
+    assert_eq!((code, message.as_str()), (404, "roles.rbac.authorization.k8s.io \"none\" not found"));
     let bind = json!([{"apiGroups": ["rbac.authorization.k8s.io"], "resources": ["clusterroles"], "verbs": ["bind"],
         "resourceNames": ["cluster-admin"]}]);
     grant(&server, "binder", "jane", bind).await;

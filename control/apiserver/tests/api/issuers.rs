@@ -183,6 +183,7 @@ async fn a_webhook_authenticates_other_tokens() {
         assert_eq!(review["kind"], "TokenReview");
         review["status"] = match review["spec"]["token"].as_str() {
             Some("good") => json!({"authenticated": true, "user": {"username": "joe", "groups": ["a"]}}),
+            Some("other") => json!({"authenticated": true, "user": {"username": "joe"}, "audiences": ["vault"]}),
             _ => json!({"authenticated": false, "error": "never heard of it"}),
         };
         review
@@ -199,6 +200,15 @@ async fn a_webhook_authenticates_other_tokens() {
     }
     assert_eq!(asked.load(Ordering::Relaxed), 1, "the response is cached");
     assert_eq!(review(&server, "bad").await["error"], "[invalid bearer token, never heard of it]");
+    review(&server, "bad").await;
+    assert_eq!(asked.load(Ordering::Relaxed), 3, "an error is not cached");
+
+    assert_eq!(review(&server, "other").await["error"], "invalid bearer token");
+    for (token, expected) in [("other", json!(["vault"])), ("good", Value::Null)] {
+        let review = json!({"spec": {"token": token, "audiences": ["vault", "db"]}});
+        let answer = server.create("/apis/authentication.k8s.io/v1/tokenreviews", &review).await;
+        assert_eq!(answer["status"]["audiences"], expected, "{token}");
+    }
 }
 
 #[tokio::test]
@@ -249,10 +259,17 @@ async fn webhooks_authorize_in_their_order() {
     assert_eq!(specs.lock().unwrap()[0]["resourceAttributes"], attributes);
     let refused = refusal(list("banned", &[]).await);
     assert!(refused.message.ends_with("in the namespace \"default\": banned here"), "{}", refused.message);
-    assert!(refusal(list("broken", &[]).await).message.ends_with("webhook \"last\" failed"));
+    let failed = refusal(list("broken", &[]).await);
+    assert_eq!((failed.code, failed.message.as_str()), (500, "Internal error occurred: webhook \"last\" failed"));
     assert_eq!(refusal(list("jane", &["system:serviceaccounts"]).await).code, 403, "the condition leaves it out");
 
-    let ask = json!({"spec": {"user": "jane", "resourceAttributes": {"verb": "get", "resource": "nodes"}}});
-    let (_, review) = server.json("POST", "/apis/authorization.k8s.io/v1/subjectaccessreviews", &ask).await;
-    assert_eq!(review["status"], json!({"allowed": true, "reason": "a friend"}));
+    for (user, expected) in [
+        ("jane", json!({"allowed": true, "reason": "a friend"})),
+        ("banned", json!({"allowed": false, "denied": true, "reason": "banned here"})),
+        ("broken", json!({"allowed": false, "evaluationError": "webhook \"last\" failed"})),
+    ] {
+        let ask = json!({"spec": {"user": user, "resourceAttributes": {"verb": "get", "resource": "configmaps"}}});
+        let (_, review) = server.json("POST", "/apis/authorization.k8s.io/v1/subjectaccessreviews", &ask).await;
+        assert_eq!(review["status"], expected);
+    }
 }

@@ -3,7 +3,7 @@
 use skep_registry::FieldSelector;
 
 use super::{Answer, Next};
-use crate::authz::{Action, Decision, refusal};
+use crate::authz::{Action, Decision};
 use crate::cache::NODE_NAME;
 use crate::request::info::{Path, RequestInfo, Verb};
 use crate::request::{Annotations, Call, UserInfo, negotiate};
@@ -20,7 +20,7 @@ pub(super) fn step(server: &Inner, mut call: Call, next: Next) -> Answer<'_> {
                 let action = Action::Path { verb: &verb, path: &call.path };
                 let decision = decide(server, &call.user, &action).await?;
                 note(&call.annotations, &decision);
-                check(&call.user, &action, decision)?;
+                decision.check(&call.user, &action)?;
             }
         }
         next.run(server, call).await
@@ -36,7 +36,7 @@ async fn resource(server: &Inner, info: &RequestInfo, call: &mut Call) -> Result
     let node = fields.as_ref().and_then(|fields| fields.exact(NODE_NAME));
     let decision = server.authorizers.authorize_selection(&server.writer.storage, &call.user, &action, node).await?;
     note(&call.annotations, &decision);
-    check(&call.user, &action, decision)?;
+    decision.check(&call.user, &action)?;
     // A WebSocket starts with a GET. The permission to read must not be enough to run commands.
     if let Action::Resource { resource: "pods", subresource: "exec" | "attach" | "portforward", .. } = action {
         authorize(server, &call.user, &action.with_verb("create")).await?;
@@ -50,7 +50,7 @@ async fn resource(server: &Inner, info: &RequestInfo, call: &mut Call) -> Result
 
 /// Refuses an action that the user may not perform.
 pub(super) async fn authorize(server: &Inner, user: &UserInfo, action: &Action<'_>) -> Result<(), ApiError> {
-    check(user, action, decide(server, user, action).await?)
+    decide(server, user, action).await?.check(user, action)
 }
 
 async fn decide(server: &Inner, user: &UserInfo, action: &Action<'_>) -> Result<Decision, ApiError> {
@@ -62,20 +62,10 @@ fn note(annotations: &Annotations, decision: &Decision) {
     if annotations.are_kept() {
         let (decision, reason) = match decision {
             Decision::Allowed(reason) => ("allow", reason.to_string()),
-            Decision::NoOpinion(why) => ("forbid", why.clone()),
+            Decision::NoOpinion(why) | Decision::Denied(why) => ("forbid", why.clone()),
+            Decision::Failed { .. } => return annotations.add("authorization.k8s.io/reason", "internal error"),
         };
         annotations.add("authorization.k8s.io/decision", decision);
         annotations.add("authorization.k8s.io/reason", reason);
     }
-}
-
-fn check(user: &UserInfo, action: &Action<'_>, decision: Decision) -> Result<(), ApiError> {
-    let Decision::NoOpinion(why) = decision else { return Ok(()) };
-    let why = refusal(user, action, &why);
-    Err(match action {
-        Action::Resource { group, resource, name, .. } => {
-            ApiError::forbidden(resource, group, name.unwrap_or_default(), &why)
-        }
-        Action::Path { .. } => ApiError::forbidden_path(&why),
-    })
 }
