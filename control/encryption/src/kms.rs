@@ -1,6 +1,7 @@
 //! KMS plugins, version 2 (KEP-3299). A plugin encrypts the seed of the keys, not the values.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -35,6 +36,7 @@ pub(crate) struct Kms {
     current: ArcSwapOption<Current>,
     /// Decrypted keys, by their encrypted form.
     known: Mutex<HashMap<Vec<u8>, Arc<DataKey>>>,
+    has_failed: AtomicBool,
 }
 
 struct Current {
@@ -89,6 +91,7 @@ impl Kms {
             client: KeyManagementServiceClient::new(channel),
             current: ArcSwapOption::empty(),
             known: Mutex::default(),
+            has_failed: AtomicBool::new(false),
         })
     }
 
@@ -170,12 +173,27 @@ impl Kms {
             annotations: object.annotations.clone(),
         };
         let answer = self.client.clone().decrypt(request).await;
-        let answer = answer.map_err(|status| format!("KMS plugin {:?}: {}", self.name, describe(&status)))?;
+        let answer = answer.map_err(|status| {
+            let error = describe(&status);
+            if !self.has_failed.swap(true, Ordering::Relaxed) {
+                tracing::warn!(
+                    plugin = self.name,
+                    error,
+                    "KMS plugin failed to decrypt; objects are unreadable until it succeeds"
+                );
+            }
+            format!("KMS plugin {:?}: {error}", self.name)
+        })?;
         let source = DekSource::try_from(object.encrypted_dek_source_type).map_err(|error| error.to_string())?;
         let key = DataKey::new(source, &answer.into_inner().plaintext);
         let key = Arc::new(key.ok_or_else(|| CipherError.to_string())?);
         self.remember(object, &key);
         Ok(key)
+    }
+
+    /// Whether the plugin has failed to decrypt a key since the last call.
+    pub(crate) fn take_failure(&self) -> bool {
+        self.has_failed.swap(false, Ordering::Relaxed)
     }
 
     /// Whether the plugin's current key has encrypted a value.

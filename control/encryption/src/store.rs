@@ -204,9 +204,14 @@ async fn follow(encryption: Arc<Encryption>, healthy: watch::Sender<bool>) {
     loop {
         let before = *healthy.borrow();
         tokio::time::sleep(if before { REFRESH } else { RETRY }).await;
-        let now = refresh(&encryption).await;
-        if now != before {
-            healthy.send_replace(now);
-        }
+        check(&encryption, &healthy).await;
     }
+}
+
+/// Notifies if the plugins' health has changed, or if values that a plugin failed to decrypt should
+/// be read again. A plugin can fail between two health checks.
+pub(crate) async fn check(encryption: &Encryption, healthy: &watch::Sender<bool>) {
+    let now = refresh(encryption).await;
+    let has_failed = now && encryption.plugins().filter(|plugin| plugin.take_failure()).count() > 0;
+    healthy.send_if_modified(|before| std::mem::replace(before, now) != now || has_failed);
 }

@@ -94,6 +94,21 @@ async fn a_plugin_encrypts_the_seed_of_the_keys() {
     assert_eq!(first.decrypt(KEY, &stored).await.unwrap(), value);
 }
 
+#[tokio::test]
+async fn values_are_read_again_after_an_outage_between_health_checks() {
+    let (dir, plugin) = (tempfile::tempdir().unwrap(), Plugin::default());
+    let encryption = encryption(&dir);
+    let line = include_str!("../../tests/upstream_kms.txt").lines().next().unwrap();
+    let stored = [b"k8s:enc:kms:v2:vault:", &STANDARD.decode(line).unwrap()[..]].concat();
+    assert!(encryption.decrypt(KEY, &stored).await.is_err());
+    let _serving = serve(&plugin, &dir);
+    let (healthy, mut changes) = tokio::sync::watch::channel(true);
+    for is_notified in [true, false] {
+        crate::store::check(&encryption, &healthy).await;
+        assert_eq!(changes.borrow_and_update().has_changed(), is_notified);
+    }
+}
+
 /// Upstream's transformers made these values.
 #[tokio::test]
 async fn values_of_upstream_are_read() {
