@@ -24,8 +24,15 @@ pub(crate) use pulls::Pulls;
 #[derive(Debug)]
 pub(crate) struct Image {
     pub(crate) id: String,
-    /// The user of the image: a number or a name.
-    pub(crate) user: Result<i64, String>,
+    pub(crate) user: ImageUser,
+}
+
+/// The user that an image runs as by default.
+#[derive(Debug)]
+pub(crate) enum ImageUser {
+    Id(i64),
+    /// Never empty.
+    Name(String),
 }
 
 /// Why a container has no image, as its status shows it.
@@ -179,7 +186,7 @@ async fn credentials_for(context: &Context, pod: &Pod, reference: &str) -> Vec<v
         }
     }
     if !unusable.is_empty() {
-        let names = unusable.join(", ");
+        let names = unusable.join(", ") + &found.err().map(|error| format!(": {error}")).unwrap_or_default();
         let text = format!(
             "Unable to retrieve some image pull secrets ({names}); attempting to pull the image may not succeed."
         );
@@ -202,9 +209,9 @@ async fn status(context: &Context, reference: &str) -> Result<Option<Image>, ske
     Ok(answer.image.map(|image| Image {
         id: image.id,
         user: match (image.uid, image.username.split(':').next().unwrap_or_default()) {
-            (Some(uid), _) => Ok(uid.value),
-            (None, "") => Ok(0),
-            (None, name) => name.parse().map_err(|_| name.to_owned()),
+            (Some(uid), _) => ImageUser::Id(uid.value),
+            (None, "") => ImageUser::Id(0),
+            (None, name) => name.parse().map_or_else(|_| ImageUser::Name(name.to_owned()), ImageUser::Id),
         },
     }))
 }

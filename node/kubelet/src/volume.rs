@@ -48,6 +48,7 @@ pub(crate) use usage::{
 };
 
 use crate::context::SharedContext;
+use crate::image::ImageError;
 use crate::pod::PodKey;
 use plugin::{MountRequest, PLUGINS, records};
 
@@ -58,6 +59,8 @@ const SETGID: u32 = 0o2000;
 pub(crate) enum Error {
     #[error("MountVolume.SetUp failed for volume \"{volume}\" : {reason}")]
     SetUp { volume: String, reason: String },
+    #[error("MountVolume.SetUp failed for volume \"{volume}\" : {}: {}", error.reason, error.message)]
+    Image { volume: String, error: ImageError },
     #[error("MountVolume.NodeAffinity check failed for volume \"{volume}\" : {reason}")]
     NodeAffinity { volume: String, reason: String },
     #[error("UnmountVolume.TearDown failed for volume \"{volume}\" : {reason}")]
@@ -136,7 +139,10 @@ async fn mount_volume(
     space: &generated::Space,
 ) -> Result<(), Error> {
     let pod_dir = context.options.pod_dir(&key.uid);
-    let mounted = plugin::find(&pod_dir, &volume.name).filter(|_| occasion == Occasion::Update);
+    // An ephemeral container's volume is first mounted in an update. A failure leaves a record too.
+    let unfinished = pod_dir.join(format!("{}.mounting", volume.name));
+    let is_update = occasion == Occasion::Update;
+    let mounted = plugin::find(&pod_dir, &volume.name).filter(|_| is_update && !unfinished.exists());
     if mounted.as_ref().is_some_and(|(plugin, _)| !plugin.is_updated()) {
         return Ok(());
     }
@@ -152,7 +158,15 @@ async fn mount_volume(
     }
     let record = records(&pod_dir, *plugin).join(&volume.name);
     let request = MountRequest { context, pod, key, source: &source, record, is_mounted: mounted.is_some(), space };
-    metrics::timed(*plugin, "volume_mount", plugin.mount(&request)).await
+    let is_first = is_update && mounted.is_none();
+    if is_first {
+        fs::write(&unfinished, "").map_err(file("cannot write", &unfinished))?;
+    }
+    metrics::timed(*plugin, "volume_mount", plugin.mount(&request)).await?;
+    if is_first {
+        fs::remove_file(&unfinished).map_err(file("cannot remove", &unfinished))?;
+    }
+    Ok(())
 }
 
 /// Unmounts all volumes of a pod that have a record in its directory.

@@ -8,6 +8,7 @@ use super::{Host, resources, security};
 use crate::Options;
 use crate::budget::Budget;
 use crate::env::{by_name, expand};
+use crate::image::ImageUser;
 use crate::pod::{PodKey, grace_s, spec_hash};
 
 /// A container's `command` and `args` after expansion. Beyond the limit, the container is not
@@ -30,7 +31,7 @@ pub(crate) struct ContainerInput<'a> {
     /// The image's name in the runtime.
     pub(crate) image_ref: &'a str,
     /// The user of the image: a number or a name.
-    pub(crate) image_user: Result<i64, String>,
+    pub(crate) image_user: ImageUser,
     pub(crate) env: Vec<(String, String)>,
     pub(crate) mounts: Vec<v1::Mount>,
     pub(crate) devices: Vec<v1::Device>,

@@ -7,6 +7,7 @@ use skep_cri::v1;
 use skep_cri::v1::security_profile::ProfileType;
 
 use crate::Options;
+use crate::image::ImageUser;
 
 /// Paths hidden from containers that are not privileged.
 const MASKED_PATHS: [&str; 12] = [
@@ -185,12 +186,11 @@ pub(crate) fn supplemental_groups(spec: &PodSpec) -> Vec<i64> {
     context.fs_group.into_iter().chain(context.supplemental_groups.iter().flatten().copied()).collect()
 }
 
-/// The security context of one container. `image_user` is the user of the image: a number or a
-/// name.
+/// The security context of one container.
 pub(crate) fn container_security(
     spec: &PodSpec,
     container: &Container,
-    image_user: Result<i64, String>,
+    image_user: ImageUser,
     options: &Options,
 ) -> Result<v1::LinuxContainerSecurityContext, NonRootError> {
     let own = container.security_context.clone().unwrap_or_default();
@@ -202,11 +202,12 @@ pub(crate) fn container_security(
         match (user, &image_user) {
             (Some(0), _) => return Err(NonRootError::Root),
             (Some(_), _) => {}
-            (None, Ok(0)) => return Err(NonRootError::ImageRoot),
-            (None, Err(name)) if !name.is_empty() => return Err(NonRootError::ImageName(name.clone())),
-            (None, Err(_)) => return Err(NonRootError::ImageRoot),
-            (None, Ok(id)) if !(1..=i64::from(i32::MAX)).contains(id) => return Err(NonRootError::ImageId(*id)),
-            (None, Ok(_)) => {}
+            (None, ImageUser::Id(0)) => return Err(NonRootError::ImageRoot),
+            (None, ImageUser::Name(name)) => return Err(NonRootError::ImageName(name.clone())),
+            (None, ImageUser::Id(id)) if !(1..=i64::from(i32::MAX)).contains(id) => {
+                return Err(NonRootError::ImageId(*id));
+            }
+            (None, ImageUser::Id(_)) => {}
         }
     }
     let privileged = own.privileged == Some(true);
@@ -217,8 +218,8 @@ pub(crate) fn container_security(
     };
     // The runtime refuses a group without a user.
     let (user, run_as_username) = match (user, group, image_user) {
-        (None, Some(_), Ok(id)) => (Some(id), String::new()),
-        (None, Some(_), Err(name)) => (name.is_empty().then_some(0), name),
+        (None, Some(_), ImageUser::Id(id)) => (Some(id), String::new()),
+        (None, Some(_), ImageUser::Name(name)) => (None, name),
         _ => (user, String::new()),
     };
     Ok(v1::LinuxContainerSecurityContext {
@@ -282,8 +283,11 @@ mod tests {
             let spec = serde_json::from_value(json!({"containers": [], "securityContext": context})).unwrap();
             container_security(&spec, &Container::default(), image_user, &options)
         };
-        assert!(security(json!({"runAsNonRoot": true}), Ok(1000)).is_ok());
-        assert!(matches!(security(json!({"runAsNonRoot": true}), Ok(-5)), Err(NonRootError::ImageId(-5))));
-        assert_eq!(security(json!({"runAsGroup": 7}), Err("web".to_owned())).unwrap().run_as_username, "web");
+        assert!(security(json!({"runAsNonRoot": true}), ImageUser::Id(1000)).is_ok());
+        assert!(matches!(security(json!({"runAsNonRoot": true}), ImageUser::Id(-5)), Err(NonRootError::ImageId(-5))));
+        assert_eq!(
+            security(json!({"runAsGroup": 7}), ImageUser::Name("web".to_owned())).unwrap().run_as_username,
+            "web"
+        );
     }
 }

@@ -279,7 +279,7 @@ async fn observe(
 ) -> Result<Option<Use>, String> {
     let Some(name) = claim_name(pod, entry).map_err(crate::chain)? else { return Ok(None) };
     let claim = Api::<ResourceClaim>::namespaced(context.client.clone(), &key.namespace).get(name).await;
-    let claim = claim.map_err(|error| format!("fetch ResourceClaim {name}: {error}"))?;
+    let claim = claim.map_err(|error| format!("fetch ResourceClaim {name}: {}", crate::chain(error)))?;
     check_owner(pod, entry, &claim).map_err(crate::chain)?;
     let uid = claim.metadata.uid.clone().unwrap_or_default();
     let Some(allocation) = allocation(&claim).filter(|_| is_reserved_for(&claim, pod)) else {

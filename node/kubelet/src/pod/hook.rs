@@ -1,7 +1,5 @@
 //! Lifecycle hooks.
 
-use std::time::Duration;
-
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod};
 use skep_cri::v1;
 
@@ -32,8 +30,10 @@ pub(crate) async fn run(
     }
     if let Some(get) = &hook.http_get {
         let ip = if super::host_network(pod) { Some(context.options.node_ip) } else { pod_ip };
-        let target = probe::HttpTarget::of(get, container, ip)?;
-        return target.get(Duration::from_secs(30)).await.map(drop);
+        if let Some(warning) = probe::HttpTarget::of(get, container, ip)?.call_hook().await? {
+            context.recorder.warning(pod, None, "LifecycleHTTPFallback", warning);
+        }
+        return Ok(());
     }
     if let Some(sleep) = &hook.sleep {
         tokio::time::sleep(skep_clock::seconds(sleep.seconds)).await;

@@ -2,7 +2,8 @@
 //! without the API server, which shows them as mirror pods.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::Metadata;
+use std::fs::{self, Metadata};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -45,33 +46,50 @@ pub(super) struct Manifests {
     /// The state of the files when they were last read.
     read: BTreeMap<PathBuf, (Option<SystemTime>, u64)>,
     pods: Vec<Arc<Pod>>,
+    /// The last read error, which is logged once.
+    error: Option<String>,
 }
 
 impl Manifests {
     pub(super) fn new(dir: PathBuf, node: &str, check: CheckPod) -> Self {
-        Self { dir, node: node.to_owned(), check, read: BTreeMap::new(), pods: Vec::new() }
+        Self { dir, node: node.to_owned(), check, read: BTreeMap::new(), pods: Vec::new(), error: None }
     }
 
     /// The pods of all valid manifests. Reads the files only if one has changed.
     pub(super) fn pods(&mut self) -> &[Arc<Pod>] {
-        let entries = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let visible = entries.filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
-        let stamp = |held: Metadata| held.is_file().then(|| (held.modified().ok(), held.len()));
-        // `metadata` of a path follows links, as to a mounted file.
-        let files =
-            visible.filter_map(|entry| Some((entry.path(), std::fs::metadata(entry.path()).ok().and_then(stamp)?)));
-        let files = files.collect();
-        if self.read != files {
-            let mut names = BTreeSet::new();
-            self.pods = files.keys().filter_map(|path| self.read(path, &mut names)).collect();
-            self.read = files;
+        let error = self.refresh().err().map(crate::chain);
+        if error.is_some() && error != self.error {
+            tracing::error!(error, "failed to read static pod manifests; keeping the current pods");
         }
+        self.error = error;
         &self.pods
     }
 
+    /// Changes nothing if a read fails, because running out of file descriptors must not stop pods.
+    fn refresh(&mut self) -> io::Result<()> {
+        let mut files = BTreeMap::new();
+        for entry in if_found(fs::read_dir(&self.dir))?.into_iter().flatten() {
+            let entry = entry?;
+            // `metadata` of a path follows links, as to a mounted file.
+            if let Some(held) = fs::metadata(entry.path()).ok().filter(Metadata::is_file)
+                && !entry.file_name().as_encoded_bytes().starts_with(b".")
+            {
+                files.insert(entry.path(), (held.modified().ok(), held.len()));
+            }
+        }
+        if self.read != files {
+            let (mut names, mut pods) = (BTreeSet::new(), Vec::new());
+            for path in files.keys() {
+                pods.extend(if_found(fs::read(path))?.and_then(|bytes| self.decode(path, bytes, &mut names)));
+            }
+            (self.pods, self.read) = (pods, files);
+        }
+        Ok(())
+    }
+
     /// `names` are those of the pods in earlier files.
-    fn read(&self, path: &Path, names: &mut BTreeSet<Name>) -> Option<Arc<Pod>> {
-        let parsed = std::fs::read_to_string(path).map_err(crate::chain).and_then(|text| {
+    fn decode(&self, path: &Path, bytes: Vec<u8>, names: &mut BTreeSet<Name>) -> Option<Arc<Pod>> {
+        let parsed = String::from_utf8(bytes).map_err(crate::chain).and_then(|text| {
             let pod = parse(&text, path, &self.node, self.check)?;
             names.insert(name_of(&pod)).then_some(pod).ok_or_else(|| "another file has a pod of this name".to_owned())
         });
@@ -82,6 +100,13 @@ impl Manifests {
                 None
             }
         }
+    }
+}
+
+fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
     }
 }
 
@@ -207,19 +232,25 @@ spec:
         let dir = tempfile::tempdir().unwrap();
         let mut manifests = Manifests::new(dir.path().join("manifests"), "n", CHECK);
         assert!(manifests.pods().is_empty(), "the directory may be missing");
-        std::fs::create_dir(dir.path().join("manifests")).unwrap();
+        fs::create_dir(dir.path().join("manifests")).unwrap();
         let file = |name: &str| dir.path().join("manifests").join(name);
-        std::fs::write(file("web.yaml"), MANIFEST).unwrap();
-        std::fs::write(file(".web.yaml.swp"), MANIFEST).unwrap();
-        std::fs::write(file("web.yaml.old"), MANIFEST).unwrap();
-        std::fs::write(file("broken.yaml"), "kind: [").unwrap();
+        fs::write(file("web.yaml"), MANIFEST).unwrap();
+        fs::write(file(".web.yaml.swp"), MANIFEST).unwrap();
+        fs::write(file("web.yaml.old"), MANIFEST).unwrap();
+        fs::write(file("broken.yaml"), "kind: [").unwrap();
         let first = manifests.pods().to_vec();
         assert_eq!(first.len(), 1);
         assert!(Arc::ptr_eq(&manifests.pods()[0], &first[0]), "nothing has changed");
-        std::fs::write(file("web.yaml"), MANIFEST.replace("web:1", "web:1.1")).unwrap();
+        fs::write(file("web.yaml"), MANIFEST.replace("web:1", "web:1.1")).unwrap();
         assert_ne!(manifests.pods()[0].metadata.uid, first[0].metadata.uid);
-        std::fs::remove_file(file("web.yaml")).unwrap();
-        std::fs::remove_file(file("web.yaml.old")).unwrap();
+        let (manifests_dir, moved) = (dir.path().join("manifests"), dir.path().join("moved"));
+        fs::rename(&manifests_dir, &moved).unwrap();
+        fs::write(&manifests_dir, "").unwrap();
+        assert_eq!(manifests.pods().len(), 1, "an unreadable directory is not an empty one");
+        fs::remove_file(&manifests_dir).unwrap();
+        fs::rename(&moved, &manifests_dir).unwrap();
+        fs::remove_file(file("web.yaml")).unwrap();
+        fs::remove_file(file("web.yaml.old")).unwrap();
         assert!(manifests.pods().is_empty());
     }
 }

@@ -12,24 +12,43 @@ use skep_cri::v1;
 use skep_netmodel::ServiceTranslation;
 
 use super::features::Features;
+use super::status::Failure;
 use super::{PodKey, cgroup};
 use crate::config::{omitted_metadata, pod_dns, pod_resources, sandbox_config};
 use crate::context::{Context, SharedContext};
 use crate::devices;
 use crate::volume::{self, Occasion};
 
+/// The reason of all failures but those of image volumes.
+pub(super) const FAILED: &str = "FailedCreatePodSandBox";
+
 /// Gets the volumes and devices, and creates the log directory, the cgroup and then the sandbox.
 /// Reports failures as events.
-pub(crate) async fn create(context: SharedContext, pod: Arc<Pod>, key: PodKey, attempt: u32) -> Result<(), String> {
-    ensure_volumes(context.clone(), pod.clone(), key.clone(), Occasion::Start).await?;
+pub(crate) async fn create(context: SharedContext, pod: Arc<Pod>, key: PodKey, attempt: u32) -> Result<(), Failure> {
+    let failure = |reason: &str, message, retry_at: Option<Timestamp>| {
+        let since = Timestamp::now();
+        Failure {
+            reason: reason.to_owned(),
+            message,
+            since,
+            retry_at: retry_at.unwrap_or(since.plus(super::plan::RETRY)),
+        }
+    };
+    let created = match ensure_volumes(context.clone(), pod.clone(), key.clone(), Occasion::Start).await {
+        Ok(()) => run(context, pod, key, attempt).await,
+        // A pull has its own back-off.
+        Err(volume::Error::Image { error, .. }) => {
+            return Err(failure(error.reason, error.message, Some(error.retry_at)));
+        }
+        Err(error) => Err(crate::chain(error)),
+    };
+    created.map_err(|message| failure(FAILED, message, None))
+}
+
+async fn run(context: SharedContext, pod: Arc<Pod>, key: PodKey, attempt: u32) -> Result<(), String> {
     devices::prepare(&context, &pod, &key).await?;
     let failed = |error: String| {
-        context.recorder.warning(
-            &pod,
-            None,
-            "FailedCreatePodSandBox",
-            format!("Failed to create pod sandbox: {error}"),
-        );
+        context.recorder.warning(&pod, None, FAILED, format!("Failed to create pod sandbox: {error}"));
         error
     };
     let spec = pod.spec.clone().unwrap_or_default();
@@ -80,7 +99,8 @@ pub(super) async fn handler(context: &Context, spec: &PodSpec) -> Result<String,
         return Ok(String::new());
     }
     let classes = Api::<RuntimeClass>::all(context.client.clone());
-    let class = classes.get(class).await.map_err(|error| format!("RuntimeClass \"{class}\": {error}"))?;
+    let class =
+        classes.get(class).await.map_err(|error| format!("RuntimeClass \"{class}\": {}", crate::chain(error)))?;
     Ok(class.handler)
 }
 
@@ -90,15 +110,7 @@ pub(crate) async fn ensure_volumes(
     pod: Arc<Pod>,
     key: PodKey,
     occasion: Occasion,
-) -> Result<(), String> {
-    volume::mount_all(&context, &pod, &key, occasion).await.map_err(|error| {
-        let error = crate::chain(error);
-        context.recorder.warning(&pod, None, "FailedMount", error.clone());
-        error
-    })
-}
-
-/// When to retry a sandbox that could not be created.
-pub(crate) fn retry_at() -> Timestamp {
-    Timestamp::now().plus(super::plan::RETRY)
+) -> Result<(), volume::Error> {
+    let mounted = volume::mount_all(&context, &pod, &key, occasion).await;
+    mounted.inspect_err(|error| context.recorder.warning(&pod, None, "FailedMount", skep_informer::describe(error)))
 }

@@ -148,7 +148,9 @@ async fn config(
 ) -> Result<v1::ContainerConfig, String> {
     if super::containers(pod).all(|own| own.name != container.name) {
         // An ephemeral container may be the first to use a volume.
-        super::sandbox::ensure_volumes(context.clone(), pod.clone(), key.clone(), volume::Occasion::Update).await?;
+        super::sandbox::ensure_volumes(context.clone(), pod.clone(), key.clone(), volume::Occasion::Update)
+            .await
+            .map_err(crate::chain)?;
     }
     let sources = env_sources(context, key, container).await?;
     let enabled = pod.spec.as_ref().and_then(|spec| spec.enable_service_links) != Some(false);

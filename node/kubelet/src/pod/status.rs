@@ -310,7 +310,9 @@ fn restart_reason(
 /// The state of a container without an instance.
 fn waiting(input: &StatusInput<'_>, spec: &PodSpec, container: &v1::Container) -> ContainerState {
     let has_inits = spec.init_containers.as_ref().is_some_and(|inits| !inits.is_empty());
-    let waiting = match input.failures.get(&container.name) {
+    let of_image_volume =
+        input.failures.get(super::plan::SANDBOX).filter(|failure| failure.reason != super::sandbox::FAILED);
+    let waiting = match input.failures.get(&container.name).or(of_image_volume) {
         Some(failure) => waiting_state(&failure.reason, &failure.message),
         None if has_inits => waiting_state("PodInitializing", ""),
         None => waiting_state("ContainerCreating", ""),

@@ -402,8 +402,7 @@ impl Worker {
                     let dead = runtime.sandboxes.clone();
                     self.spawn(SANDBOX, async move {
                         cleanup::disconnect(&context, &dead).await;
-                        let made = sandbox::create(context, pod, key, attempt).await;
-                        made.err().map(|message| failure("FailedCreatePodSandBox", message, sandbox::retry_at()))
+                        sandbox::create(context, pod, key, attempt).await.err()
                     });
                 }
                 Action::StopSandbox { id } => {

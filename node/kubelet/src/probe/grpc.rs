@@ -27,7 +27,7 @@ pub(super) async fn check(ip: IpAddr, port: u16, service: &str, timeout: Duratio
 async fn exchange(ip: IpAddr, port: u16, service: &str) -> Result<u8, String> {
     let stream = TcpStream::connect((ip, port)).await.map_err(|error| error.to_string())?;
     let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await;
-    let (mut sender, connection) = handshake.map_err(|error| error.to_string())?;
+    let (mut sender, connection) = handshake.map_err(crate::chain)?;
     let ask = async {
         let uri = format!("http://{}/grpc.health.v1.Health/Check", std::net::SocketAddr::new(ip, port));
         let request = http::Request::post(uri)
@@ -36,7 +36,13 @@ async fn exchange(ip: IpAddr, port: u16, service: &str) -> Result<u8, String> {
             .header("user-agent", "kube-probe/1.37")
             .body(Full::new(encode(service)?))
             .map_err(|error| error.to_string())?;
-        let answer = sender.send_request(request).await.map_err(|error| error.to_string())?;
+        let answer = sender.send_request(request).await.map_err(crate::chain)?;
+        match tonic::Status::from_header_map(answer.headers()) {
+            Some(status) if !matches!(status.code(), tonic::Code::Ok | tonic::Code::Unimplemented) => {
+                return Err(format!("rpc error: code = {:?} desc = {}", status.code(), status.message()));
+            }
+            _ => {}
+        }
         let body = Limited::new(answer.into_body(), PROBE_OUTPUT_BYTES_MAX);
         let collected = body.collect().await.map_err(|error| error.to_string())?;
         decode(&collected.to_bytes())

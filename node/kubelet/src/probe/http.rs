@@ -28,6 +28,24 @@ pub(super) fn dial_error(host: &str, port: u16, error: &io::Error) -> String {
     }
 }
 
+/// Why a request got no response.
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error("http: server gave HTTP response to HTTPS client")]
+    NotTls,
+    #[error("{0}")]
+    Other(String),
+}
+
+impl Error {
+    fn of_handshake(error: io::Error) -> Self {
+        match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+            Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => Self::NotTls,
+            _ => Self::Other(crate::chain(error)),
+        }
+    }
+}
+
 /// An HTTP response.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Answer {
@@ -44,6 +62,8 @@ pub(crate) struct HttpTarget {
     port: u16,
     path: String,
     headers: Vec<(String, String)>,
+    /// The product in `User-Agent`.
+    agent: &'static str,
 }
 
 impl HttpTarget {
@@ -59,23 +79,41 @@ impl HttpTarget {
             port: port_of(&get.port, container)?,
             path: if path.starts_with('/') { path.to_owned() } else { format!("/{path}") },
             headers: headers.collect(),
+            agent: "kube-probe",
         })
     }
 
-    /// Sends the request and follows redirects.
+    /// Sends a probe's request and follows redirects.
     pub(crate) async fn get(&self, timeout: Duration) -> Result<Answer, String> {
-        let scheme = if self.https { "https" } else { "http" };
-        let fail = |error: &dyn std::fmt::Display| {
-            format!("Get \"{scheme}://{}:{}{}\": {error}", self.host, self.port, self.path)
-        };
         match tokio::time::timeout(timeout, self.follow()).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(error)) => Err(fail(&error)),
-            Err(_) => Err(fail(&"context deadline exceeded (Client.Timeout exceeded while awaiting headers)")),
+            Ok(answer) => answer.map_err(|error| self.failure(&error)),
+            Err(_) => Err(self.failure(&"context deadline exceeded (Client.Timeout exceeded while awaiting headers)")),
         }
     }
 
-    async fn follow(&self) -> Result<Answer, String> {
+    /// Sends a hook's request, without a timeout. If an HTTPS hook reaches an HTTP server, it is
+    /// sent again without TLS and credentials, as in `pkg/kubelet/lifecycle`. Returns a warning
+    /// about that.
+    pub(crate) async fn call_hook(mut self) -> Result<Option<String>, String> {
+        self.agent = "kube-lifecycle";
+        let Err(error) = self.follow().await else { return Ok(None) };
+        let failure = self.failure(&error);
+        if !matches!(error, Error::NotTls) {
+            return Err(failure);
+        }
+        self.https = false;
+        self.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
+        self.follow().await.map_err(|_| failure)?;
+        let Self { host, port, .. } = self;
+        Ok(Some(format!("request to HTTPS lifecycle hook {host}:{port} got HTTP response, retry with HTTP succeeded")))
+    }
+
+    fn failure(&self, error: &dyn std::fmt::Display) -> String {
+        let scheme = if self.https { "https" } else { "http" };
+        format!("Get \"{scheme}://{}:{}{}\": {error}", self.host, self.port, self.path)
+    }
+
+    async fn follow(&self) -> Result<Answer, Error> {
         let mut target = self.clone();
         for _ in 0..REDIRECTS_MAX {
             let (answer, location) = target.exchange().await?;
@@ -84,7 +122,7 @@ impl HttpTarget {
                 None => return Ok(answer),
             }
         }
-        Err(format!("stopped after {REDIRECTS_MAX} redirects"))
+        Err(Error::Other(format!("stopped after {REDIRECTS_MAX} redirects")))
     }
 
     /// The request after a redirect. `None` if it would go to another host.
@@ -111,17 +149,15 @@ impl HttpTarget {
     }
 
     /// Sends this request only. Also returns the redirect location.
-    async fn exchange(&self) -> Result<(Answer, Option<String>), String> {
-        let text = |error: &dyn std::fmt::Display| error.to_string();
-        let stream = TcpStream::connect((self.host.as_str(), self.port))
-            .await
-            .map_err(|error| dial_error(&self.host, self.port, &error))?;
+    async fn exchange(&self) -> Result<(Answer, Option<String>), Error> {
+        let stream = TcpStream::connect((self.host.as_str(), self.port)).await;
+        let stream = stream.map_err(|error| Error::Other(dial_error(&self.host, self.port, &error)))?;
         if !self.https {
-            return self.send(stream).await;
+            return self.send(stream).await.map_err(Error::Other);
         }
         let connector = tokio_rustls::TlsConnector::from(skep_https::insecure_client());
-        let name = ServerName::try_from(self.host.clone()).map_err(|error| text(&error))?;
-        self.send(connector.connect(name, stream).await.map_err(|error| text(&error))?).await
+        let name = ServerName::try_from(self.host.clone()).map_err(|error| Error::Other(error.to_string()))?;
+        self.send(connector.connect(name, stream).await.map_err(Error::of_handshake)?).await.map_err(Error::Other)
     }
 
     async fn send(
@@ -129,10 +165,10 @@ impl HttpTarget {
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     ) -> Result<(Answer, Option<String>), String> {
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-        let (mut sender, connection) = handshake.map_err(|error| error.to_string())?;
+        let (mut sender, connection) = handshake.map_err(crate::chain)?;
         let request = self.request()?;
         let answer = async move {
-            let answer = sender.send_request(request).await.map_err(|error| error.to_string())?;
+            let answer = sender.send_request(request).await.map_err(crate::chain)?;
             let code = answer.status().as_u16();
             if !answer.status().is_redirection() {
                 return Ok((Answer { code, redirect: None }, None));
@@ -153,7 +189,7 @@ impl HttpTarget {
             request = request.header("Host", format!("{}:{}", self.host, self.port));
         }
         if !named("user-agent") {
-            request = request.header("User-Agent", "kube-probe/1.37");
+            request = request.header("User-Agent", format!("{}/1.37", self.agent));
         }
         if !named("accept") {
             request = request.header("Accept", "*/*");
@@ -208,6 +244,23 @@ mod tests {
         // Nothing listens on the discard port of this address.
         let refused = TcpStream::connect(("127.0.0.99", 9)).await.unwrap_err();
         assert_eq!(dial_error("127.0.0.99", 9, &refused), "dial tcp 127.0.0.99:9: connect: connection refused");
+    }
+
+    #[tokio::test]
+    async fn only_hooks_fall_back_to_http() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let (sender, mut requests) = tokio::sync::mpsc::channel(1);
+        let record = get(async move |headers: http::HeaderMap| sender.send(headers).await.unwrap());
+        let server = tokio::spawn(axum::serve(listener, Router::new().route("/", record)).into_future());
+        let action = serde_json::json!({"scheme": "HTTPS", "port": port, "httpHeaders": [{"name": "Authorization", "value": "a"}]});
+        let action = serde_json::from_value(action).unwrap();
+        let target = HttpTarget::of(&action, &Container::default(), Some([127, 0, 0, 1].into())).unwrap();
+        let error = target.get(Duration::from_secs(60)).await.unwrap_err();
+        assert!(error.ends_with("server gave HTTP response to HTTPS client"), "{error}");
+        assert!(target.call_hook().await.unwrap().is_some());
+        assert_eq!(requests.recv().await.unwrap().get("authorization"), None);
+        server.abort();
     }
 
     #[tokio::test]

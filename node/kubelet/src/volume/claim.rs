@@ -86,7 +86,7 @@ pub(super) async fn check_node(context: &SharedContext, source: &Source<'_>) -> 
     let Some(required) = affinity.and_then(|affinity| affinity.required.as_ref()) else { return Ok(()) };
     let failed = |reason: String| Error::NodeAffinity { volume: source.name().to_owned(), reason };
     let node = Api::<Node>::all(context.client.clone()).get(&context.options.node_name).await;
-    let node = node.map_err(|error| failed(format!("error retrieving node: {error}")))?;
+    let node = node.map_err(|error| failed(format!("error retrieving node: {}", crate::chain(error))))?;
     if selector_matches(required, &node) { Ok(()) } else { Err(failed("no matching NodeSelectorTerms".to_owned())) }
 }
 
@@ -98,19 +98,25 @@ async fn volume_of(
     is_ephemeral: bool,
 ) -> Result<(PersistentVolumeClaim, PersistentVolume), String> {
     let claims = Api::<PersistentVolumeClaim>::namespaced(context.client.clone(), namespace);
-    let claim = claims.get(claim).await.map_err(|error| format!("failed to fetch PVC from API server: {error}"))?;
+    let claim = claims
+        .get(claim)
+        .await
+        .map_err(|error| format!("failed to fetch PVC from API server: {}", crate::chain(error)))?;
     let mut owners = claim.metadata.owner_references.iter().flatten();
     if is_ephemeral && !owners.any(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref()) {
         return Err("PVC was not created for the pod (pod is not owner)".to_owned());
     }
-    if claim.metadata.deletion_timestamp.is_some() {
+    // The finalizer keeps a deleted claim for the pods that use it.
+    let is_protected = claim.metadata.finalizers.iter().flatten().any(|name| name == "kubernetes.io/pvc-protection");
+    if claim.metadata.deletion_timestamp.is_some() && !is_protected {
         return Err("PVC is being deleted".to_owned());
     }
     let phase = claim.status.as_ref().and_then(|status| status.phase.as_deref());
     let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.clone()).filter(|_| phase == Some("Bound"));
     let name = volume.ok_or("PVC is not bound")?;
     let volumes = Api::<PersistentVolume>::all(context.client.clone());
-    let volume = volumes.get(&name).await.map_err(|error| format!("failed to get PV {name:?}: {error}"))?;
+    let volume =
+        volumes.get(&name).await.map_err(|error| format!("failed to get PV {name:?}: {}", crate::chain(error)))?;
     let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     if reference.is_none_or(|reference| reference.uid != claim.metadata.uid) {
         return Err(format!("PV {name:?} is bound to another claim"));

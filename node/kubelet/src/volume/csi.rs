@@ -10,6 +10,7 @@ mod staging;
 
 use std::collections::HashMap;
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use futures::FutureExt as _;
@@ -27,6 +28,9 @@ use request::Volume;
 pub(crate) use staging::run as release_volumes;
 
 const TARGET: &str = "mount";
+/// This file exists while the driver has refused every `NodePublishVolume`, or has not received one.
+/// A driver may refuse to unpublish such a volume too, which must not block the pod's deletion.
+const UNPUBLISHED: &str = "unpublished";
 
 pub(super) struct Csi;
 
@@ -131,7 +135,13 @@ async fn mount(request: &MountRequest<'_>) -> Result<(), String> {
             false => HashMap::new(),
         };
         let _alone = context.drivers.lock(&record.unique_name()).await;
-        record.write(&request.record).map_err(|error| format!("cannot record the volume: {error}"))?;
+        let unrecorded = |error| format!("cannot record the volume: {error}");
+        let marker = request.record.join(UNPUBLISHED);
+        let is_unpublished = marker.exists() || Record::read(&request.record).is_none();
+        record.write(&request.record).map_err(unrecorded)?;
+        if is_unpublished {
+            fs::write(&marker, "").map_err(unrecorded)?;
+        }
         if record.is_attached {
             attachment::report(context).await?;
         }
@@ -148,7 +158,13 @@ async fn mount(request: &MountRequest<'_>) -> Result<(), String> {
             secrets: volume.publish_secrets(request).await?,
             volume_context: volume.context(request).await?,
         };
+        if is_unpublished {
+            fs::remove_file(&marker).map_err(unrecorded)?;
+        }
         let published = driver.driver.publish(publish).await;
+        if is_unpublished && published.as_ref().is_err_and(skep_csi::Error::is_refusal) {
+            fs::write(&marker, "").map_err(unrecorded)?;
+        }
         published.map_err(|error| format!("mounter.SetupAt failed: {error}"))?;
         if !request.is_mounted {
             let group = request.fs_group().filter(|_| volume.takes_group && !driver.sets_group);
@@ -200,6 +216,11 @@ async fn usage(context: &SharedContext, dir: &Path) -> Option<Usage> {
 }
 
 async fn unmount(context: &SharedContext, held: &Record, dir: &Path) -> Result<(), String> {
+    // Only the driver can remove a mount that it has left behind.
+    let is_clean = || fs::remove_dir(dir.join(TARGET)).err().is_none_or(|error| error.kind() == ErrorKind::NotFound);
+    if dir.join(UNPUBLISHED).exists() && is_clean() {
+        return Ok(());
+    }
     let driver = context.drivers.get(&held.driver)?;
     let _alone = context.drivers.lock(&held.unique_name()).await;
     let unpublish = v1::NodeUnpublishVolumeRequest {
@@ -235,7 +256,7 @@ fn remove(record: &Path) -> std::io::Result<()> {
         Ok(_) => fs::remove_file(&target)?,
         Err(_) => {}
     }
-    for name in ["volume.json", "volume.json.new", "volume.json.tmp"] {
+    for name in [UNPUBLISHED, "volume.json", "volume.json.new", "volume.json.tmp"] {
         if record.join(name).exists() {
             fs::remove_file(record.join(name))?;
         }

@@ -45,7 +45,7 @@ impl VolumePlugin for Image {
                 ..Container::default()
             };
             let found = image::ensure(request.context, request.pod, &container, &PodSandboxConfig::default()).await;
-            let found = found.map_err(|error| failed(format!("{}: {}", error.reason, error.message)))?;
+            let found = found.map_err(|error| Error::Image { volume: container.name.clone(), error })?;
             let view = request.context.cri.view_image(&found.id, &key(&request.record)).await;
             for part in view.map_err(|error| failed(error.to_string()))? {
                 let mut command = Command::new("mount");

@@ -238,7 +238,8 @@ fn account_of(pod: &Pod) -> &str {
 async fn send(request: &MountRequest<'_>, source: &PodCertificateProjection, key: &Key) -> Result<Pending, String> {
     let (context, pod, account_name) = (request.context, request.key, account_of(request.pod));
     let account = Api::<ServiceAccount>::namespaced(context.client.clone(), &pod.namespace).get(account_name).await;
-    let account = account.map_err(|error| format!("failed to get service account {account_name:?}: {error}"))?;
+    let account =
+        account.map_err(|error| format!("failed to get service account {account_name:?}: {}", crate::chain(error)))?;
     let owner = OwnerReference {
         api_version: "v1".to_owned(),
         kind: "Pod".to_owned(),
@@ -265,7 +266,8 @@ async fn send(request: &MountRequest<'_>, source: &PodCertificateProjection, key
     };
     let api = Api::<PodCertificateRequest>::namespaced(context.client.clone(), &pod.namespace);
     let created = api.create(&PostParams::default(), &PodCertificateRequest { metadata, spec, status: None }).await;
-    let created = created.map_err(|error| format!("failed to create a PodCertificateRequest: {error}"))?;
+    let created =
+        created.map_err(|error| format!("failed to create a PodCertificateRequest: {}", crate::chain(error)))?;
     let name = created.metadata.name.clone().unwrap_or_default();
     requests(context).record(created);
     Ok(Pending { name, key: encode("PRIVATE KEY", key.pkcs8.clone()) })

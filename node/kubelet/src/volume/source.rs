@@ -78,7 +78,8 @@ async fn read<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned>(
 ) -> Result<BTreeMap<String, Option<K>>, String> {
     let mut objects = BTreeMap::new();
     for name in names.into_iter().collect::<BTreeSet<_>>() {
-        let mut object = api.get_opt(&name).await.map_err(|error| error.to_string())?;
+        let failed = |error| format!("failed to get {} {name:?}: {}", K::kind(&()), crate::chain(error));
+        let mut object = api.get_opt(&name).await.map_err(failed)?;
         let taken = budget.take(REQUEST_BYTES + object.as_ref().map_or(0, data_bytes));
         taken.map_err(|exceeded| format!("{} {name:?} {exceeded}", K::kind(&())))?;
         // Metadata is not needed, and can be as large as the data.
@@ -104,8 +105,12 @@ pub(super) async fn tokens(request: &MountRequest<'_>) -> Result<Vec<Credential>
             Some(token) => token,
             None => {
                 let created = create_token(request, wanted.audience.as_deref(), expiration_s).await;
-                let failed =
-                    |error| Error::set_up(&request.source.volume.name, format!("failed to fetch token: {error}"));
+                let failed = |error| {
+                    Error::set_up(
+                        &request.source.volume.name,
+                        format!("failed to fetch token: {}", crate::chain(error)),
+                    )
+                };
                 created.map_err(failed)?.token.unwrap_or_default()
             }
         };

@@ -112,6 +112,9 @@ impl Node for Driver {
     ) -> Result<Response<v1::NodePublishVolumeResponse>, Status> {
         let request = request.into_inner();
         self.called("publish", &request.volume_context["csi.storage.k8s.io/pod.name"]);
+        if request.volume_context["csi.storage.k8s.io/pod.name"] == "refused" {
+            return Err(Status::not_found("no such volume"));
+        }
         bind(Path::new(&request.staging_target_path), &request.target_path)?;
         Ok(Response::new(v1::NodePublishVolumeResponse {}))
     }
@@ -197,6 +200,13 @@ async fn volumes_of_a_driver_are_staged_once_and_published_for_each_pod() {
     run(&api, &root, "writer", "echo kept > /data/file", &more).await;
     assert_eq!(driver.calls(), ["stage a", "publish stays", "stage a", "publish writer", "unpublish a"]);
     assert_eq!(std::fs::read_to_string(data.join("a/file")).unwrap(), "kept\n");
+
+    // This driver would also refuse to unpublish the volume.
+    api.put("pods", pod("refused", "true", &more));
+    api.wait("the driver refuses", |_| driver.calls().contains(&"publish refused".to_owned()).then_some(())).await;
+    begin_delete(&api, "refused");
+    api.wait("it is gone", |api| api.get("pods", "ns", "refused").is_none().then_some(())).await;
+    assert!(!driver.calls().contains(&"unpublish a".to_owned()));
 
     // The volume has grown. The node expands its file system while the pod runs.
     api.edit("persistentvolumes", "", "pv-data", |volume| volume["spec"]["capacity"] = json!({"storage": "2Gi"}));

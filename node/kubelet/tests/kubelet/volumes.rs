@@ -143,6 +143,43 @@ async fn an_event_says_why_a_claim_cannot_be_mounted() {
     told("pending", &set_up("error processing PVC ns/pending: PVC is not bound")).await;
     let why = "MountVolume.NodeAffinity check failed for volume \"pv-elsewhere\" : no matching NodeSelectorTerms";
     told("elsewhere", why).await;
+    for (name, finalizers, why) in [
+        ("deleted", json!([]), "is being deleted"),
+        ("protected", json!(["kubernetes.io/pvc-protection"]), "is not bound"),
+    ] {
+        let metadata = json!({"namespace": "ns", "name": name, "deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": finalizers});
+        api.put("persistentvolumeclaims", json!({"metadata": metadata, "spec": {}}));
+        told(name, &set_up(&format!("error processing PVC ns/{name}: PVC {why}"))).await;
+    }
+    agent.stop().await;
+    site.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_container_starts_without_its_image_volume() {
+    let site = Site::start().await;
+    let api = Api::new();
+    let agent = site.agent(&api);
+    let volumes = json!([{"name": "data", "image": {"reference": "missing:1", "pullPolicy": "Never"}}]);
+    let mounts = json!([{"name": "data", "mountPath": "/data"}]);
+    let more = json!({"container": {"volumeMounts": mounts}, "spec": {"volumes": volumes}});
+    api.put("pods", pod("waits", "true", &more));
+    let is_waiting = |pod: &Value| super::state(pod)["state"]["waiting"]["reason"] == "ErrImageNeverPull";
+    api.wait("the status says why", |api| api.get("pods", "ns", "waits").filter(is_waiting)).await;
+
+    // The failed mount leaves a directory, which the retry must not take for the volume.
+    let debug =
+        json!([{"name": "debug", "image": super::image::NAME, "imagePullPolicy": "Never", "volumeMounts": mounts}]);
+    api.put("pods", pod("debugged", "while :; do sleep 0.1; done", &json!({"spec": {"volumes": volumes}})));
+    api.wait("it runs", |api| api.get("pods", "ns", "debugged").filter(|pod| pod["status"]["phase"] == "Running"))
+        .await;
+    api.edit("pods", "ns", "debugged", |pod| pod["spec"]["ephemeralContainers"] = debug.clone());
+    let is_repeated = |event: &Value| {
+        event["involvedObject"]["name"] == "debugged"
+            && event["reason"] == "FailedMount"
+            && event["count"].as_u64() > Some(1)
+    };
+    api.wait("the mount fails again", |api| api.find("events", is_repeated)).await;
     agent.stop().await;
     site.end().await;
 }

@@ -62,12 +62,13 @@ impl Worker {
                 wait = wait.min(until(shown_until, now));
                 continue;
             }
-            let image = crate::pod::container(&self.pod, name);
-            let image = image.and_then(|container| container.image).unwrap_or_default();
-            let text = format!("Back-off pulling image \"{image}\"");
+            let (at, text) = match crate::pod::container(&self.pod, name).and_then(|container| container.image) {
+                Some(image) => (Some(name.as_str()), format!("Back-off pulling image \"{image}\"")),
+                None => (None, "Back-off pulling the image of a volume".to_owned()),
+            };
             let recorder = &self.context.recorder;
-            recorder.normal(&self.pod, Some(name), "BackOff", text.clone());
-            recorder.warning(&self.pod, Some(name), "Failed", "Error: ImagePullBackOff");
+            recorder.normal(&self.pod, at, "BackOff", text.clone());
+            recorder.warning(&self.pod, at, "Failed", "Error: ImagePullBackOff");
             failure.message = format!("{text}: ErrImagePull: {}", failure.message);
             failure.reason = "ImagePullBackOff".to_owned();
         }
@@ -177,7 +178,7 @@ impl Worker {
         }
         let work = sandbox::ensure_volumes(self.context.clone(), self.pod.clone(), self.key.clone(), Occasion::Update);
         let key = self.key.clone();
-        self.spawn(VOLUMES, async move { log_failure(&key, work.await).await });
+        self.spawn(VOLUMES, async move { log_failure(&key, work.await.map_err(crate::chain)).await });
     }
 
     pub(super) fn report_backoffs(&mut self, runtime: &Runtime, stop: bool, now: Timestamp) {

@@ -31,7 +31,7 @@ pub(super) async fn report(context: &SharedContext) -> Result<(), String> {
     let patch = Patch::Merge(json!({"status": {"volumesInUse": volumes}}));
     let api = Api::<Node>::all(context.client.clone());
     let written = api.patch_status(&context.options.node_name, &PatchParams::default(), &patch).await;
-    written.map(drop).map_err(|error| format!("cannot report the volumes in use: {error}"))
+    written.map(drop).map_err(|error| format!("cannot report the volumes in use: {}", crate::chain(error)))
 }
 
 /// Waits until the volume is attached. Returns the attachment metadata.
@@ -40,7 +40,10 @@ pub(super) async fn wait(context: &SharedContext, volume: &Volume) -> Result<Has
     let api = Api::<VolumeAttachment>::all(context.client.clone());
     let attached = async {
         loop {
-            let held = api.get_opt(&name).await.map_err(|error| format!("cannot read VolumeAttachment: {error}"))?;
+            let held = api
+                .get_opt(&name)
+                .await
+                .map_err(|error| format!("cannot read VolumeAttachment: {}", crate::chain(error)))?;
             let status = held.and_then(|held| held.status).unwrap_or_default();
             if status.attached {
                 return Ok(status.attachment_metadata.unwrap_or_default().into_iter().collect());

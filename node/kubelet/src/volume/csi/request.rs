@@ -82,7 +82,10 @@ impl Volume {
     /// Reads the driver's own settings and applies them.
     pub(super) async fn configure(&mut self, client: &kube::Client) -> Result<(), String> {
         let api = Api::<CSIDriver>::all(client.clone());
-        let driver = api.get_opt(&self.driver).await.map_err(|error| format!("cannot read CSIDriver: {error}"))?;
+        let driver = api
+            .get_opt(&self.driver)
+            .await
+            .map_err(|error| format!("cannot read CSIDriver: {}", crate::chain(error)))?;
         self.apply(driver.map(|driver| driver.spec).unwrap_or_default())
     }
 
@@ -155,7 +158,7 @@ impl Volume {
         for wanted in &self.token_requests {
             let audience = Some(wanted.audience.as_str()).filter(|audience| !audience.is_empty());
             let created = create_token(request, audience, wanted.expiration_seconds.unwrap_or(EXPIRATION_S)).await;
-            let created = created.map_err(|error| format!("failed to fetch token: {error}"))?;
+            let created = created.map_err(|error| format!("failed to fetch token: {}", crate::chain(error)))?;
             let token = json!({"token": created.token, "expirationTimestamp": created.expiration_timestamp});
             tokens.insert(wanted.audience.clone(), token);
         }
@@ -196,7 +199,10 @@ pub(super) async fn secret(
     let (namespace, name) =
         (reference.namespace.as_deref().unwrap_or_default(), reference.name.as_deref().unwrap_or_default());
     let api = Api::<Secret>::namespaced(context.client.clone(), namespace);
-    let secret = api.get(name).await.map_err(|error| format!("failed to get secret {namespace}/{name}: {error}"))?;
+    let secret = api
+        .get(name)
+        .await
+        .map_err(|error| format!("failed to get secret {namespace}/{name}: {}", crate::chain(error)))?;
     let text = |(key, value): (String, k8s_openapi::ByteString)| Some((key, String::from_utf8(value.0).ok()?));
     Ok(secret.data.unwrap_or_default().into_iter().filter_map(text).collect())
 }
