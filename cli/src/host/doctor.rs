@@ -14,6 +14,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use nix::fcntl::{Flock, FlockArg};
 use serde::Serialize;
+use skep_cni::CniError;
 use skep_observe::v1;
 
 use self::paths::Exam;
@@ -154,7 +155,7 @@ async fn observe(socket: &std::path::Path, in_full: bool) -> Result<Datapath> {
 }
 
 fn no_pod(error: &anyhow::Error) -> Diagnosis {
-    if describe(error).contains("no address for the pod") {
+    if error.downcast_ref::<CniError>().is_some_and(|error| error.code == CniError::POOL_EXHAUSTED) {
         return Diagnosis::new(
             "all addresses of the node's pod CIDR are in use",
             "move pods to other nodes: kubectl drain",

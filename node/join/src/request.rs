@@ -6,7 +6,8 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
 use kube::Client;
 use kube::api::{Api, ObjectMeta, PostParams};
-use kube::runtime::wait::await_condition;
+use kube::runtime::wait::{self, await_condition};
+use kube::runtime::watcher;
 use rcgen::{CertificateParams, DistinguishedName, DnType, SanType};
 
 use crate::error::Error;
@@ -67,7 +68,7 @@ pub(crate) async fn obtain(
     let created = api.create(&PostParams::default(), &csr).await.map_err(ask)?;
     let name = created.metadata.name.unwrap_or_default();
     tracing::info!(node, request = name, signer = purpose.signer(), "certificate requested");
-    let chain_pem = answer(&api, &name).await?;
+    let chain_pem = answer(&api, server, &name).await?;
     tracing::info!(node, request = name, "certificate received");
     Ok(KeyPair { key_pem: key.serialize_pem(), chain_pem })
 }
@@ -85,7 +86,7 @@ fn params(options: &Options, purpose: Purpose) -> Result<CertificateParams, Erro
     Ok(params)
 }
 
-async fn answer(api: &Api<CertificateSigningRequest>, name: &str) -> Result<String, Error> {
+async fn answer(api: &Api<CertificateSigningRequest>, server: &str, name: &str) -> Result<String, Error> {
     let decided = |csr: Option<&CertificateSigningRequest>| {
         csr.is_none_or(|csr| certificate(csr).is_some() || refusal(csr).is_some())
     };
@@ -93,7 +94,16 @@ async fn answer(api: &Api<CertificateSigningRequest>, name: &str) -> Result<Stri
     let refused = |why: String| Error::RequestRefused { name: name.to_owned(), why };
     let csr = match waited {
         Err(_) => return Err(Error::Unanswered { name: name.to_owned() }),
-        Ok(Err(error)) => return Err(refused(error.to_string())),
+        Ok(Err(wait::Error::ProbeFailed(error))) => {
+            let error = match error {
+                watcher::Error::InitialListFailed(error)
+                | watcher::Error::WatchStartFailed(error)
+                | watcher::Error::WatchFailed(error) => error,
+                watcher::Error::WatchError(status) => kube::Error::Api(status),
+                error @ watcher::Error::NoResourceVersion => kube::Error::Service(error.into()),
+            };
+            return Err(Error::api(server, "wait for the certificate", error));
+        }
         Ok(Ok(None)) => return Err(refused("the request was deleted".to_owned())),
         Ok(Ok(Some(csr))) => csr,
     };

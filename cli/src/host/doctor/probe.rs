@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd as _;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
 use ipnet::IpNet;
@@ -88,7 +88,10 @@ impl Pod {
         let output = child.wait_with_output()?;
         let result: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let text = |name: &str| result[name].as_str().unwrap_or_default();
-        ensure!(output.status.success(), "{}: {}", text("msg"), text("details"));
+        if !output.status.success() {
+            let code = result["code"].as_u64().and_then(|code| code.try_into().ok()).unwrap_or(0);
+            return Err(skep_cni::CniError::new(code, text("msg"), text("details")).into());
+        }
         Ok(result)
     }
 }
