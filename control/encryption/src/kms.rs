@@ -1,7 +1,6 @@
 //! KMS plugins, version 2 (KEP-3299). A plugin encrypts the seed of the keys, not the values.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -27,6 +26,8 @@ const ANSWER_LEN_MAX: usize = 1024;
 const SEED_TTL: Duration = Duration::from_secs(180);
 /// Maximum number of cached seeds and keys. Each server start creates one.
 const SEEDS_LEN_MAX: usize = 4_096;
+/// How many failed keys are retried at each health check.
+const FAILED_LEN_MAX: usize = 64;
 
 /// A plugin behind a unix socket.
 pub(crate) struct Kms {
@@ -36,7 +37,8 @@ pub(crate) struct Kms {
     current: ArcSwapOption<Current>,
     /// Decrypted keys, by their encrypted form.
     known: Mutex<HashMap<Vec<u8>, Arc<DataKey>>>,
-    has_failed: AtomicBool,
+    /// Keys that the plugin has failed to decrypt, by `cache_key`.
+    failed: Mutex<HashMap<Vec<u8>, EncryptedObject>>,
 }
 
 struct Current {
@@ -91,7 +93,7 @@ impl Kms {
             client: KeyManagementServiceClient::new(channel),
             current: ArcSwapOption::empty(),
             known: Mutex::default(),
-            has_failed: AtomicBool::new(false),
+            failed: Mutex::default(),
         })
     }
 
@@ -175,7 +177,9 @@ impl Kms {
         let answer = self.client.clone().decrypt(request).await;
         let answer = answer.map_err(|status| {
             let error = describe(&status);
-            if !self.has_failed.swap(true, Ordering::Relaxed) {
+            let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+            let envelope = EncryptedObject { encrypted_data: Vec::new(), ..object.clone() };
+            if failed.len() < FAILED_LEN_MAX && failed.insert(cache_key(object), envelope).is_none() {
                 tracing::warn!(
                     plugin = self.name,
                     error,
@@ -191,9 +195,14 @@ impl Kms {
         Ok(key)
     }
 
-    /// Whether the plugin has failed to decrypt a key since the last call.
-    pub(crate) fn take_failure(&self) -> bool {
-        self.has_failed.swap(false, Ordering::Relaxed)
+    /// Asks again for the keys that the plugin has failed to decrypt. Returns whether it got any.
+    pub(crate) async fn retry_failed(&self) -> bool {
+        let failed = std::mem::take(&mut *self.failed.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut has_new_key = false;
+        for envelope in failed.values() {
+            has_new_key |= self.unwrap_key(envelope).await.is_ok();
+        }
+        has_new_key
     }
 
     /// Whether the plugin's current key has encrypted a value.

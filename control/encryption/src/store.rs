@@ -208,10 +208,12 @@ async fn follow(encryption: Arc<Encryption>, healthy: watch::Sender<bool>) {
     }
 }
 
-/// Notifies if the plugins' health has changed, or if values that a plugin failed to decrypt should
-/// be read again. A plugin can fail between two health checks.
+/// Notifies if the plugins' health has changed, or if one now decrypts a key that it did not before.
+/// A plugin can fail between two health checks.
 pub(crate) async fn check(encryption: &Encryption, healthy: &watch::Sender<bool>) {
-    let now = refresh(encryption).await;
-    let has_failed = now && encryption.plugins().filter(|plugin| plugin.take_failure()).count() > 0;
-    healthy.send_if_modified(|before| std::mem::replace(before, now) != now || has_failed);
+    let (now, mut has_new_key) = (refresh(encryption).await, false);
+    for plugin in encryption.plugins().filter(|_| now) {
+        has_new_key |= plugin.retry_failed().await;
+    }
+    healthy.send_if_modified(|before| std::mem::replace(before, now) != now || has_new_key);
 }

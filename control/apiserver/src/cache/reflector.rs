@@ -10,6 +10,7 @@ use skep_encryption::{Store, encrypted_by};
 use skep_registry::{Registry, Resource};
 use skep_store::{Event, KeyValue, Range, Revision, StoreError, WatchBatch};
 use skep_supervisor::catch;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::definitions::{self, Installed};
@@ -55,13 +56,15 @@ pub(crate) async fn start(
     stop: CancellationToken,
 ) -> Result<(), StoreError> {
     let source = Arc::new(Source { cache, store, shard });
+    // Keys may change during a load.
+    let keys = source.store.key_changes();
     let mut loaded = Some(load(&source).await?);
-    task::spawn("watch-cache", &stop, move || follow(Arc::clone(&source), loaded.take()));
+    task::spawn("watch-cache", &stop, move || follow(Arc::clone(&source), loaded.take(), keys.clone()));
     Ok(())
 }
 
 /// Without `loaded`, as after a panic, it begins by reloading the cache.
-async fn follow(source: Arc<Source>, mut loaded: Option<Loaded>) {
+async fn follow(source: Arc<Source>, mut loaded: Option<Loaded>, mut keys: watch::Receiver<bool>) {
     let Source { cache, store, .. } = &*source;
     loop {
         let mut loaded = match loaded.take() {
@@ -75,7 +78,7 @@ async fn follow(source: Arc<Source>, mut loaded: Option<Loaded>) {
                 error = why.as_ref().map(tracing::field::display),
                 "store watch ended; reloading the watch cache"
             ),
-            () = unreadable_until_new_keys(cache, store) => tracing::info!("keys changed; reloading the watch cache"),
+            () = unreadable_until_new_keys(cache, &mut keys) => tracing::info!("keys changed; reloading the watch cache"),
         }
     }
 }
@@ -91,8 +94,7 @@ async fn reload(source: &Source) -> Loaded {
 }
 
 /// Returns when the store has new keys while some objects cannot be read.
-async fn unreadable_until_new_keys(cache: &Cache, store: &Store) {
-    let mut keys = store.key_changes();
+async fn unreadable_until_new_keys(cache: &Cache, keys: &mut watch::Receiver<bool>) {
     while keys.changed().await.is_ok() {
         if !cache.unreadable.load().is_empty() {
             return;

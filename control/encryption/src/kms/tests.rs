@@ -1,4 +1,4 @@
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -20,6 +20,7 @@ const KEY: &[u8] = b"/registry/core/secrets/default/a";
 struct Plugin {
     key: Arc<AtomicUsize>,
     decrypted: Arc<AtomicUsize>,
+    refuses: Arc<AtomicBool>,
 }
 
 #[tonic::async_trait]
@@ -36,6 +37,9 @@ impl KeyManagementService for Plugin {
 
     async fn decrypt(&self, request: Request<DecryptRequest>) -> Result<Response<DecryptResponse>, Status> {
         self.decrypted.fetch_add(1, Ordering::Relaxed);
+        if self.refuses.load(Ordering::Relaxed) {
+            return Err(Status::unknown("refused"));
+        }
         Ok(Response::new(DecryptResponse { plaintext: request.into_inner().ciphertext }))
     }
 }
@@ -103,7 +107,8 @@ async fn values_are_read_again_after_an_outage_between_health_checks() {
     assert!(encryption.decrypt(KEY, &stored).await.is_err());
     let _serving = serve(&plugin, &dir);
     let (healthy, mut changes) = tokio::sync::watch::channel(true);
-    for is_notified in [true, false] {
+    for (refuses, is_notified) in [(true, false), (false, true), (false, false)] {
+        plugin.refuses.store(refuses, Ordering::Relaxed);
         crate::store::check(&encryption, &healthy).await;
         assert_eq!(changes.borrow_and_update().has_changed(), is_notified);
     }
