@@ -205,7 +205,7 @@ async fn replace(
         Ok(object.clone_object())
     };
     let (code, written) = match write::update(writer, &options, target, part, &mut change).await {
-        Err(error) if error.code() == StatusCode::NOT_FOUND && creates_on_update(target, part) => {
+        Err(error) if error.is_not_found(&target.served.plural) && creates_on_update(target, part) => {
             authorize_creation(context, &call.user, target).await?;
             (StatusCode::CREATED, create_missing(writer, &options, target, object).await?)
         }

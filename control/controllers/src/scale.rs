@@ -8,6 +8,8 @@ use kube::api::{Api, DynamicObject, PostParams};
 use kube::core::{ApiResource, GroupVersionKind};
 use kube::{Client, Error};
 
+const CONFLICT_RETRIES: usize = 4;
+
 /// Why a scale cannot be read. The text is for conditions and events.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ScaleError {
@@ -63,11 +65,25 @@ impl Resources {
         self.api(resource, namespace).get_scale(name).await.map_err(|error| ScaleError::Api(error.into()))
     }
 
-    /// Writes a scale. It fails if the object has changed since the scale was read.
-    pub(crate) async fn set_scale(&self, resource: &ApiResource, scale: &Scale) -> Result<(), Error> {
-        let (namespace, name) = (scale.metadata.namespace.as_deref(), scale.metadata.name.as_deref());
-        let api = self.api(resource, namespace.unwrap_or_default());
-        api.replace_scale(name.unwrap_or_default(), &PostParams::default(), scale).await.map(|_| ())
+    /// Writes the replicas of a scale. After a conflict it reads the scale again, as upstream's
+    /// autoscaler does: a busy workload's status changes faster than its metrics can be read.
+    pub(crate) async fn set_replicas(
+        &self,
+        resource: &ApiResource,
+        mut scale: Scale,
+        replicas: i32,
+    ) -> Result<(), Error> {
+        let api = self.api(resource, scale.metadata.namespace.as_deref().unwrap_or_default());
+        let (name, mut retries) = (scale.metadata.name.clone().unwrap_or_default(), 0..CONFLICT_RETRIES);
+        loop {
+            scale.spec.get_or_insert_default().replicas = Some(replicas);
+            match api.replace_scale(&name, &PostParams::default(), &scale).await {
+                Err(Error::Api(status)) if status.is_conflict() && retries.next().is_some() => {
+                    scale = api.get_scale(&name).await?;
+                }
+                written => return written.map(drop),
+            }
+        }
     }
 
     fn api(&self, resource: &ApiResource, namespace: &str) -> Api<DynamicObject> {

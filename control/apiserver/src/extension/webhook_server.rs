@@ -12,6 +12,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use crate::cache::Cache;
 use crate::extension::{Address, CallError, ExtensionClients, ExtensionServer, Trust};
@@ -127,20 +128,22 @@ impl WebhookServer {
         self.clients.post(&self.server, document, timeout).await
     }
 
-    /// Posts a TokenReview or a SubjectAccessReview, and retries transient errors.
+    /// Posts a TokenReview or a SubjectAccessReview, and retries transient errors until `timeout`.
     pub(crate) async fn review<T: Serialize + DeserializeOwned>(
         &self,
         review: &T,
         timeout: Duration,
     ) -> Result<T, CallError> {
-        for delay_ms in RETRY_DELAYS_MS {
-            match self.post(review, timeout).await {
-                Err(error) if error.is_transient() => {}
-                answer => return answer,
-            }
-            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+        let (began, mut delays) = (Instant::now(), RETRY_DELAYS_MS.into_iter().map(Duration::from_millis));
+        let left = || timeout.saturating_sub(began.elapsed());
+        let mut answer = self.post(review, timeout).await;
+        while answer.as_ref().is_err_and(CallError::is_transient)
+            && let Some(delay) = delays.next().filter(|delay| *delay < left())
+        {
+            tokio::time::sleep(delay).await;
+            answer = self.post(review, left()).await;
         }
-        self.post(review, timeout).await
+        answer
     }
 }
 

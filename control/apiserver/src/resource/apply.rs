@@ -173,7 +173,7 @@ pub(super) async fn apply(
     let create_refusal = call.create_refusal;
     for _ in 0..ATTEMPTS_MAX {
         match request.update(context.writer, target, part).await {
-            Err(error) if error.code() == StatusCode::NOT_FOUND && part == Part::Main => {}
+            Err(error) if error.is_not_found(&target.served.plural) && part == Part::Main => {}
             updated => return updated.map(|updated| encoder.object(StatusCode::OK, &updated)),
         }
         if let Some(refusal) = &create_refusal {

@@ -109,6 +109,12 @@ impl ApiError {
         self.0.reason.as_deref() == Some(reason)
     }
 
+    /// Whether an object of the resource `plural` is missing, and not one that it refers to.
+    pub(crate) fn is_not_found(&self, plural: &str) -> bool {
+        let kind = self.0.details.as_ref().and_then(|details| details.kind.as_deref());
+        self.code() == StatusCode::NOT_FOUND && kind.is_none_or(|kind| kind == plural)
+    }
+
     pub(crate) fn status(&self) -> &Status {
         &self.0
     }

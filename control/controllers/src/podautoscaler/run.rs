@@ -110,9 +110,7 @@ impl Reconciler for Controller {
         let resource = self.resources.find(version, &target.kind).await;
         let resource =
             resource.map_err(|error| Error::Unusable { object: key.to_string(), message: error.to_string() })?;
-        let mut scale = scale.clone();
-        scale.spec.get_or_insert_default().replicas = Some(*replicas);
-        self.resources.set_scale(&resource, &scale).await.map_err(failed)
+        self.resources.set_replicas(&resource, scale.clone(), *replicas).await.map_err(failed)
     }
 
     async fn report(
@@ -122,9 +120,6 @@ impl Reconciler for Controller {
         plan: &Plan,
         applied: &Result<(), Error>,
     ) -> Result<Requeue, Error> {
-        if applied.as_ref().is_err_and(Error::is_conflict) {
-            return Ok(Requeue::RateLimited("the target changed while its metrics were read"));
-        }
         let written = applied.as_ref().copied().map_err(Error::answer);
         let Plan { status, history, events, .. } = plan.concluded(written, observed.now);
         if let Some(memory) = self.memory().get_mut(key) {
