@@ -42,7 +42,8 @@ impl Error {
         let Self::Call(status) = self else { return true };
         let may_go_on =
             [Code::Cancelled, Code::DeadlineExceeded, Code::Unavailable, Code::ResourceExhausted, Code::Aborted];
-        !may_go_on.contains(&status.code())
+        // tonic reports a broken connection as `Unknown` or `Internal`, but with a source.
+        !may_go_on.contains(&status.code()) && std::error::Error::source(status).is_none()
     }
 
     /// Whether a retry can never succeed.

@@ -16,6 +16,7 @@ use crate::options::Options;
 
 /// An administrator may have to approve the request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(900);
+const RETRY: Duration = Duration::from_secs(1);
 
 /// The purpose of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,20 +91,31 @@ async fn answer(api: &Api<CertificateSigningRequest>, server: &str, name: &str) 
     let decided = |csr: Option<&CertificateSigningRequest>| {
         csr.is_none_or(|csr| certificate(csr).is_some() || refusal(csr).is_some())
     };
-    let waited = tokio::time::timeout(ANSWER_WITHIN, await_condition(api.clone(), name, decided)).await;
+    let watch = async {
+        let mut interval = tokio::time::interval(RETRY);
+        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // The server may restart while an administrator decides.
+        loop {
+            interval.tick().await;
+            match await_condition(api.clone(), name, decided).await {
+                Ok(csr) => return Ok(csr),
+                Err(wait::Error::ProbeFailed(
+                    watcher::Error::InitialListFailed(error) | watcher::Error::WatchStartFailed(error),
+                )) => {
+                    let error = Error::api(server, "watch the certificate request", error);
+                    if !error.is_transient() {
+                        return Err(error);
+                    }
+                }
+                Err(error) => tracing::debug!(%error, "watch of the certificate request ended; retrying"),
+            }
+        }
+    };
+    let waited = tokio::time::timeout(ANSWER_WITHIN, watch).await;
     let refused = |why: String| Error::RequestRefused { name: name.to_owned(), why };
     let csr = match waited {
         Err(_) => return Err(Error::Unanswered { name: name.to_owned() }),
-        Ok(Err(wait::Error::ProbeFailed(error))) => {
-            let error = match error {
-                watcher::Error::InitialListFailed(error)
-                | watcher::Error::WatchStartFailed(error)
-                | watcher::Error::WatchFailed(error) => error,
-                watcher::Error::WatchError(status) => kube::Error::Api(status),
-                error @ watcher::Error::NoResourceVersion => kube::Error::Service(error.into()),
-            };
-            return Err(Error::api(server, "wait for the certificate", error));
-        }
+        Ok(Err(error)) => return Err(error),
         Ok(Ok(None)) => return Err(refused("the request was deleted".to_owned())),
         Ok(Ok(Some(csr))) => csr,
     };

@@ -112,7 +112,9 @@ pub(crate) async fn mount_all(
     let space = generated::Space::default();
     let mounts = volumes.map(|volume| mount_volume(context, pod, key, volume, occasion, &space));
     // Wait for all mounts, so that none is still running at the next attempt.
-    join_all(mounts).await.into_iter().collect()
+    let errors = join_all(mounts).await.into_iter().filter_map(Result::err);
+    // A failed pull comes first, because it decides when to retry.
+    errors.min_by_key(|error| !matches!(error, Error::Image { .. })).map_or(Ok(()), Err)
 }
 
 /// The `volumeMounts` of each container, including the ephemeral ones.

@@ -2,12 +2,13 @@
 //! without the API server, which shows them as mirror pods.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, Metadata};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use anyhow::Context as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 use serde::Deserialize as _;
@@ -43,54 +44,76 @@ pub(super) struct Manifests {
     dir: PathBuf,
     node: String,
     check: CheckPod,
-    /// The state of the files when they were last read.
-    read: BTreeMap<PathBuf, (Option<SystemTime>, u64)>,
+    /// The files as they were last read.
+    files: BTreeMap<PathBuf, File>,
     pods: Vec<Arc<Pod>>,
     /// The last read error, which is logged once.
     error: Option<String>,
 }
 
+#[derive(Clone, PartialEq, Eq)]
+struct File {
+    /// The modification time and the length.
+    stamp: (Option<SystemTime>, u64),
+    bytes: Arc<[u8]>,
+}
+
+impl File {
+    /// Reads a file unless `held` is current. Follows links. `None` if it is not a regular file.
+    fn read(path: &Path, held: Option<&Self>) -> io::Result<Option<Self>> {
+        let metadata = fs::metadata(path)?;
+        let stamp = (metadata.modified().ok(), metadata.len());
+        Ok(match held {
+            _ if !metadata.is_file() => None,
+            Some(held) if held.stamp == stamp => Some(held.clone()),
+            _ => Some(Self { stamp, bytes: fs::read(path)?.into() }),
+        })
+    }
+}
+
 impl Manifests {
     pub(super) fn new(dir: PathBuf, node: &str, check: CheckPod) -> Self {
-        Self { dir, node: node.to_owned(), check, read: BTreeMap::new(), pods: Vec::new(), error: None }
+        Self { dir, node: node.to_owned(), check, files: BTreeMap::new(), pods: Vec::new(), error: None }
     }
 
-    /// The pods of all valid manifests. Reads the files only if one has changed.
+    /// The pods of all valid manifests. Reads the files only if one has changed. A pod stays as it is
+    /// while its file cannot be read: running out of file descriptors must not stop it.
     pub(super) fn pods(&mut self) -> &[Arc<Pod>] {
         let error = self.refresh().err().map(crate::chain);
         if error.is_some() && error != self.error {
-            tracing::error!(error, "failed to read static pod manifests; keeping the current pods");
+            tracing::error!(error, "failed to read a static pod manifest; its pod is not updated");
         }
         self.error = error;
         &self.pods
     }
 
-    /// Changes nothing if a read fails, because running out of file descriptors must not stop pods.
-    fn refresh(&mut self) -> io::Result<()> {
-        let mut files = BTreeMap::new();
-        for entry in if_found(fs::read_dir(&self.dir))?.into_iter().flatten() {
-            let entry = entry?;
-            // `metadata` of a path follows links, as to a mounted file.
-            if let Some(held) = fs::metadata(entry.path()).ok().filter(Metadata::is_file)
-                && !entry.file_name().as_encoded_bytes().starts_with(b".")
-            {
-                files.insert(entry.path(), (held.modified().ok(), held.len()));
+    fn refresh(&mut self) -> anyhow::Result<()> {
+        let (mut files, mut result) = (BTreeMap::new(), Ok(()));
+        let entries = if_found(fs::read_dir(&self.dir)).with_context(|| self.dir.display().to_string())?;
+        for entry in entries.into_iter().flatten() {
+            let path = entry?.path();
+            if path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".")) {
+                continue;
             }
+            let held = self.files.get(&path);
+            let file = if_found(File::read(&path, held)).map(Option::flatten).unwrap_or_else(|error| {
+                result = Err(error).with_context(|| path.display().to_string());
+                held.cloned()
+            });
+            files.extend(file.map(|file| (path, file)));
         }
-        if self.read != files {
-            let (mut names, mut pods) = (BTreeSet::new(), Vec::new());
-            for path in files.keys() {
-                pods.extend(if_found(fs::read(path))?.and_then(|bytes| self.decode(path, bytes, &mut names)));
-            }
-            (self.pods, self.read) = (pods, files);
+        if self.files != files {
+            let mut names = BTreeSet::new();
+            self.pods = files.iter().filter_map(|(path, file)| self.decode(path, &file.bytes, &mut names)).collect();
+            self.files = files;
         }
-        Ok(())
+        result
     }
 
     /// `names` are those of the pods in earlier files.
-    fn decode(&self, path: &Path, bytes: Vec<u8>, names: &mut BTreeSet<Name>) -> Option<Arc<Pod>> {
-        let parsed = String::from_utf8(bytes).map_err(crate::chain).and_then(|text| {
-            let pod = parse(&text, path, &self.node, self.check)?;
+    fn decode(&self, path: &Path, bytes: &[u8], names: &mut BTreeSet<Name>) -> Option<Arc<Pod>> {
+        let parsed = std::str::from_utf8(bytes).map_err(crate::chain).and_then(|text| {
+            let pod = parse(text, path, &self.node, self.check)?;
             names.insert(name_of(&pod)).then_some(pod).ok_or_else(|| "another file has a pod of this name".to_owned())
         });
         match parsed {
@@ -238,6 +261,7 @@ spec:
         fs::write(file(".web.yaml.swp"), MANIFEST).unwrap();
         fs::write(file("web.yaml.old"), MANIFEST).unwrap();
         fs::write(file("broken.yaml"), "kind: [").unwrap();
+        std::os::unix::fs::symlink("loop.yaml", file("loop.yaml")).unwrap();
         let first = manifests.pods().to_vec();
         assert_eq!(first.len(), 1);
         assert!(Arc::ptr_eq(&manifests.pods()[0], &first[0]), "nothing has changed");

@@ -65,8 +65,18 @@ pub(crate) async fn start(
     let Some(image) = ending.run_until_cancelled(image::ensure(&context, &pod, &container, &sandbox)).await else {
         return Ok(());
     };
-    let image =
-        image.map_err(|missing| Failure { retry_at: missing.retry_at, ..failed(missing.reason, missing.message) })?;
+    let not_pulled =
+        |error: image::ImageError| Failure { retry_at: error.retry_at, ..failed(error.reason, error.message) };
+    let image = image.map_err(not_pulled)?;
+    if super::containers(&pod).all(|own| own.name != container.name) {
+        // An ephemeral container may be the first to use a volume.
+        let mounted =
+            super::sandbox::ensure_volumes(context.clone(), pod.clone(), key.clone(), volume::Occasion::Update);
+        mounted.await.map_err(|error| match error {
+            volume::Error::Image { error, .. } => not_pulled(error),
+            error => refused("CreateContainerConfigError", crate::chain(error)),
+        })?;
+    }
     if ending.run_until_cancelled(OptionFuture::from(network)).await.is_none() {
         return Ok(());
     }
@@ -146,12 +156,6 @@ async fn config(
     placement: &Placement,
     image: image::Image,
 ) -> Result<v1::ContainerConfig, String> {
-    if super::containers(pod).all(|own| own.name != container.name) {
-        // An ephemeral container may be the first to use a volume.
-        super::sandbox::ensure_volumes(context.clone(), pod.clone(), key.clone(), volume::Occasion::Update)
-            .await
-            .map_err(crate::chain)?;
-    }
     let sources = env_sources(context, key, container).await?;
     let enabled = pod.spec.as_ref().and_then(|spec| spec.enable_service_links) != Some(false);
     let links = context.services.links(&key.namespace, enabled);

@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
+use tonic::Code;
 
 use super::run::PROBE_OUTPUT_BYTES_MAX;
 
@@ -37,11 +38,12 @@ async fn exchange(ip: IpAddr, port: u16, service: &str) -> Result<u8, String> {
             .body(Full::new(encode(service)?))
             .map_err(|error| error.to_string())?;
         let answer = sender.send_request(request).await.map_err(crate::chain)?;
-        match tonic::Status::from_header_map(answer.headers()) {
-            Some(status) if !matches!(status.code(), tonic::Code::Ok | tonic::Code::Unimplemented) => {
-                return Err(format!("rpc error: code = {:?} desc = {}", status.code(), status.message()));
-            }
-            _ => {}
+        let header = |name| answer.headers().get(name).map(http::HeaderValue::as_bytes);
+        // The pod controls all headers, so the optional binary ones are not decoded.
+        let code = header("grpc-status").map_or(Code::Ok, Code::from_bytes);
+        if !matches!(code, Code::Ok | Code::Unimplemented) {
+            let message = String::from_utf8_lossy(header("grpc-message").unwrap_or_default());
+            return Err(format!("rpc error: code = {code:?} desc = {message}"));
         }
         let body = Limited::new(answer.into_body(), PROBE_OUTPUT_BYTES_MAX);
         let collected = body.collect().await.map_err(|error| error.to_string())?;
