@@ -58,7 +58,7 @@ enum Verb {
     Cluster(fleet::Args),
     /// Boot machines under QEMU, and test the package on them.
     Vm(vm::Args),
-    /// Clean up after a killed `up` or `demo`.
+    /// Remove all clusters on this machine, after a killed `up` or `demo` or an interrupted `test`.
     Clean,
     /// Run kubectl against the cluster of `./x up`.
     #[command(disable_help_flag = true)]

@@ -91,6 +91,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             code = ExitCode::FAILURE;
         }
     }
+    if stopping() {
+        say("interrupted tests may have left clusters running; ./x clean removes them");
+    }
     steps::print_if_long();
     println!("\n{summary}");
     Ok(code)
