@@ -208,8 +208,8 @@ async fn follow(encryption: Arc<Encryption>, healthy: watch::Sender<bool>) {
     }
 }
 
-/// Notifies if the plugins' health has changed, or if one now decrypts a key that it did not before.
-/// A plugin can fail between two health checks.
+/// Notifies if the plugins' health has changed, or if one now decrypts a key that it did not
+/// before. A plugin can fail between two health checks.
 pub(crate) async fn check(encryption: &Encryption, healthy: &watch::Sender<bool>) {
     let (now, mut has_new_key) = (refresh(encryption).await, false);
     for plugin in encryption.plugins().filter(|_| now) {

@@ -76,8 +76,8 @@ impl Manifests {
         Self { dir, node: node.to_owned(), check, files: BTreeMap::new(), pods: Vec::new(), error: None }
     }
 
-    /// The pods of all valid manifests. Reads the files only if one has changed. A pod stays as it is
-    /// while its file cannot be read: running out of file descriptors must not stop it.
+    /// The pods of all valid manifests. Reads the files only if one has changed. A pod stays as it
+    /// is while its file cannot be read: running out of file descriptors must not stop it.
     pub(super) fn pods(&mut self) -> &[Arc<Pod>] {
         let error = self.refresh().err().map(crate::chain);
         if error.is_some() && error != self.error {

@@ -28,8 +28,9 @@ use request::Volume;
 pub(crate) use staging::run as release_volumes;
 
 const TARGET: &str = "mount";
-/// This file exists while the driver has refused every `NodePublishVolume`, or has not received one.
-/// A driver may refuse to unpublish such a volume too, which must not block the pod's deletion.
+/// This file exists while the driver has refused every `NodePublishVolume`, or has not received
+/// one. A driver may refuse to unpublish such a volume too, which must not block the pod's
+/// deletion.
 const UNPUBLISHED: &str = "unpublished";
 
 pub(super) struct Csi;
