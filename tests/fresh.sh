@@ -1,8 +1,8 @@
 #!/bin/sh
-# Runs verbs of ./x on a fresh Debian 12 with rustup and nothing cached, with the seconds at which each line was printed.
-# As root. Packages come from this machine's sources, rustup is copied. What it made is removed at the end.
+# Runs commands of ./x on a fresh Debian 12 with rustup and nothing cached. Prints each line with its time, and each
+# command's CPU time. Needs root. Uses this machine's package sources and a copy of its rustup, and cleans up afterwards.
 #
-# usage: tests/fresh.sh COMMIT VERB…      e.g. tests/fresh.sh HEAD demo test
+# usage: tests/fresh.sh COMMIT COMMAND…      e.g. tests/fresh.sh HEAD demo test 'build --release'
 set -eu
 [ $# -ge 2 ] || { sed -n '2,5s/^# \{0,1\}//p' "$0"; exit 2; }
 commit=$1
@@ -11,6 +11,8 @@ checkout=$(git -C "$(dirname "$0")" rev-parse --show-toplevel)
 if [ -z "${FRESH_ROOT:-}" ]; then
     command -v debootstrap >/dev/null || apt-get -qq install --no-install-recommends debootstrap >/dev/null
     FRESH_ROOT=$(mktemp -d /var/tmp/skep-fresh.XXXXXX)
+    # It becomes /, which apt and the tests also enter as other users than root.
+    chmod 755 "$FRESH_ROOT"
     export FRESH_ROOT
     # The mounts below end with their namespace, before anything is removed.
     trap 'rm -rf --one-file-system "$FRESH_ROOT"' EXIT
@@ -33,18 +35,27 @@ cp -a "$rustup"/toolchains/stable-* "$root/root/.rustup/toolchains/"
 cp -a "$cargo/bin" "$root/root/.cargo/"
 git clone --quiet "$checkout" "$root/root/skep"
 git -C "$root/root/skep" checkout --quiet "$commit"
-# Nodes change mount propagation, which requires / to be a mount point.
+# The new root of this mount namespace. A chroot is not enough: exec probes and `kubectl exec` fail in it.
 mount --bind "$root" "$root"
 mount -t proc proc "$root/proc"
 mount --rbind /sys "$root/sys"
 mount --rbind /dev "$root/dev"
 mount -t tmpfs tmpfs "$root/run"
+cd "$root"
+pivot_root . mnt
+export PATH=/usr/sbin:/usr/bin:/sbin:/bin
+umount --lazy /mnt
 
 shift
-for verb; do
+for command; do
     start=$(date +%s)
-    { env -i HOME=/root PATH=/root/.cargo/bin:/usr/sbin:/usr/bin:/sbin:/bin chroot "$root" /root/skep/x "$verb" 2>&1 ||
-        echo "./x $verb ended with $?"; } | while IFS= read -r line; do
+    {
+        # shellcheck disable=SC2086
+        env -i HOME=/root PATH=/root/.cargo/bin:/usr/sbin:/usr/bin:/sbin:/bin /root/skep/x $command 2>&1 ||
+            echo "./x $command exited with $?"
+        echo "user and system CPU time of this shell, then of ./x $command without its daemons:"
+        times
+    } | while IFS= read -r line; do
         printf '%5d s  %s\n' $(($(date +%s) - start)) "$line"
     done
 done
