@@ -132,7 +132,7 @@ pub(crate) fn detach_driver(pins: &Pins, ifindex: u32) -> Result<(), Error> {
 pub(crate) fn attach_overlay(pins: &Pins, programs: &Programs, ifindex: Option<u32>) -> Result<(), Error> {
     AT_OVERLAY.into_iter().try_for_each(|(pin, program, kind)| match ifindex {
         Some(ifindex) => attach(pins, pin, programs.get(program).as_fd(), &Target::link(ifindex, kind)),
-        None => unpin(&pins.link(pin)),
+        None => detach(&pins.link(pin)),
     })
 }
 
@@ -180,7 +180,7 @@ fn has_link(pins: &Pins, all: &[(&str, &str, u32)], ifindex: u32) -> Result<bool
 
 /// Detaches the programs of a pod's veth.
 pub(crate) fn detach_pod(pins: &Pins, ifindex: u32) -> Result<(), Error> {
-    AT_NETKIT.iter().chain(&AT_POD).try_for_each(|(prefix, _, _)| unpin(&pins.link(&format!("{prefix}{ifindex}"))))
+    AT_NETKIT.iter().chain(&AT_POD).try_for_each(|(prefix, _, _)| detach(&pins.link(&format!("{prefix}{ifindex}"))))
 }
 
 /// Interface index, program and attach type of a pin, by its name.
@@ -206,7 +206,7 @@ pub(crate) fn adopt_links(pins: &Pins, programs: &Programs) -> Result<(), Error>
         let Some((ifindex, program, attach_type)) = known else { continue };
         let path = pins.link(&name);
         if !replace(&path, programs.get(program).as_fd(), &Target::link(ifindex, attach_type))? {
-            unpin(&path)?;
+            detach(&path)?;
         }
     }
     Ok(())
@@ -221,7 +221,7 @@ pub(crate) fn forget_others(pins: &Pins, programs: &Programs) -> Result<(), Erro
         let Some(link) = sys::open_pin(&path).context(what)? else { continue };
         let info: sys::LinkInfo = sys::info(link.as_fd()).context(what)?;
         if !own.contains(&info.prog_id) {
-            unpin(&path)?;
+            detach(&path)?;
         }
     }
     Ok(())
@@ -253,7 +253,7 @@ fn attach(pins: &Pins, name: &str, program: BorrowedFd<'_>, target: &Target) -> 
     if replace(&path, program, target)? {
         return Ok(());
     }
-    unpin(&path)?;
+    detach(&path)?;
     let link = sys::link_create(program, target.fd_or_ifindex, target.attach_type, target.flags);
     let link = link.context(|| format!("attach {name}"))?;
     sys::pin(link.as_fd(), &path).context(|| format!("pin link {name}"))
@@ -279,21 +279,14 @@ fn replace(path: &Path, program: BorrowedFd<'_>, target: &Target) -> Result<bool
     }
 }
 
-/// As [`unpin`], but detaches the program at once. The kernel closes links some time after their
-/// last pin is gone.
+/// Detaches a link's program and removes its pin, if there is one. Removing the pin is not enough:
+/// the kernel closes a link some time after its last pin is gone, and runs the program until then.
 pub(crate) fn detach(path: &Path) -> Result<(), Error> {
     let what = || format!("detach {}", path.display());
-    if let Some(link) = sys::open_pin(path).context(what)? {
-        sys::link_detach(link.as_fd()).context(what)?;
-    }
-    unpin(path)
-}
-
-fn unpin(path: &Path) -> Result<(), Error> {
+    let Some(link) = sys::open_pin(path).context(what)? else { return Ok(()) };
+    sys::link_detach(link.as_fd()).context(what)?;
     match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(error).context(|| format!("remove {}", path.display()))
-        }
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error).context(what),
         _ => Ok(()),
     }
 }

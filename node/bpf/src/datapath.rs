@@ -258,10 +258,11 @@ impl Datapath {
         attach::attach_pod(&self.pins, &state.programs, ifindex)
     }
 
-    /// Removes the pins of a pod's veth, which may be gone already.
+    /// Detaches the programs of a pod's veth, which may be gone already. If it is not, this waits
+    /// for RCU grace periods.
     ///
     /// # Errors
-    /// The pin cannot be removed.
+    /// A link cannot be detached, or its pin removed.
     pub fn detach_pod_link(&self, ifindex: u32) -> Result<(), Error> {
         attach::detach_pod(&self.pins, ifindex)
     }

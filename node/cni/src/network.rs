@@ -64,6 +64,15 @@ pub trait Endpoints: Send + Sync + 'static {
     /// # Errors
     /// The datapath fails to remove the endpoint. The interface is still removed.
     fn detached(&self, attachment: &Attachment) -> anyhow::Result<()>;
+
+    /// Called after the pod's interface is removed. Its programs stay until then, so that it never
+    /// carries unchecked traffic.
+    ///
+    /// # Errors
+    /// The datapath fails to release the programs. The lease is still released.
+    fn interface_removed(&self, _attachment: &Attachment) -> anyhow::Result<()> {
+        Ok(())
+    }
 }
 
 /// Failure to set up the node's network.
@@ -413,7 +422,18 @@ impl Network {
         if let Some(link) = links.get(&lease.host_ifname).await.map_err(failed)? {
             links.delete(link.index).await.map_err(failed)?;
         }
+        self.release_programs(lease);
         state.release_lease(lease).map_err(|error| cni::Error::io("lease file", &error))
+    }
+
+    fn release_programs(&self, attachment: &Attachment) {
+        if let Err(error) = self.endpoints.interface_removed(attachment) {
+            tracing::warn!(
+                link = attachment.host_ifname,
+                error = format!("{error:#}"),
+                "failed to unpin the programs of a removed pod interface; the next start removes them"
+            );
+        }
     }
 
     async fn roll_back(&self, attachment: &Attachment) {
@@ -425,13 +445,12 @@ impl Network {
                 "failed to remove the endpoint of a failed ADD from the datapath"
             );
         }
-        match self.links.get(&attachment.host_ifname).await {
-            Ok(Some(link)) => {
-                if let Err(error) = self.links.delete(link.index).await {
-                    tracing::warn!(link = link.name, %error, "failed to remove pod interface");
-                }
-            }
-            Ok(None) => {}
+        let removed = match self.links.get(&attachment.host_ifname).await {
+            Ok(Some(link)) => self.links.delete(link.index).await,
+            other => other.map(drop),
+        };
+        match removed {
+            Ok(()) => self.release_programs(attachment),
             Err(error) => tracing::warn!(link = attachment.host_ifname, %error, "failed to remove pod interface"),
         }
     }

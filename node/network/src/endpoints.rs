@@ -87,8 +87,11 @@ impl Endpoints for PodEndpoints {
                 desired.remove(address);
             }
         }
-        self.datapath.detach_pod_link(attachment.host_ifindex)?;
         attachment.addresses.iter().try_for_each(|address| self.policy_tables.detach(*address))
+    }
+
+    fn interface_removed(&self, attachment: &Attachment) -> Result<()> {
+        Ok(self.datapath.detach_pod_link(attachment.host_ifindex)?)
     }
 }
 

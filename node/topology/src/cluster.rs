@@ -130,10 +130,12 @@ impl Endpoints for Shared {
     }
 
     fn detached(&self, attachment: &Attachment) -> Result<()> {
-        let datapath = self.get();
-        datapath.remove_endpoint(&attachment.addresses)?;
-        datapath.detach_pod_link(attachment.host_ifindex)?;
+        self.get().remove_endpoint(&attachment.addresses)?;
         Ok(())
+    }
+
+    fn interface_removed(&self, attachment: &Attachment) -> Result<()> {
+        Ok(self.get().detach_pod_link(attachment.host_ifindex)?)
     }
 }
 

@@ -78,6 +78,10 @@ fn the_hosts_socket_follows() {
 fn the_socket_of_another_cnis_pod_follows() {
     let cluster = cluster();
     let (datapath, pod) = (cluster.nodes[0].datapath(), cluster.pod(0, 0));
+    // The kernel may keep a link for a while after its pin is gone. A second pin keeps it for
+    // certain.
+    let pins = cluster.nodes[0].pin_dir().join("links");
+    std::fs::hard_link(pins.join(format!("pod_{}", pod.attachment.host_ifindex)), pins.join("kept")).unwrap();
     datapath.remove_endpoint(&pod.addresses).unwrap();
     datapath.detach_pod_link(pod.attachment.host_ifindex).unwrap();
     follow(&cluster, &pod.netns, &frontends(&cluster));
