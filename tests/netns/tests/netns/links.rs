@@ -9,7 +9,7 @@ use skep_netns::{
     Cluster, LINK, OUTSIDE, OUTSIDE_V6, POD_PORT, Server, Setup, ask, backend, call, call_at, connect_tun, datagrams,
     datagrams_at, node_port, service, there_and_back,
 };
-use skep_testkit::Netns;
+use skep_testkit::{Netns, wait_until};
 
 const PORT: u16 = 30_080;
 const SECOND: &str = "second";
@@ -111,7 +111,8 @@ fn an_interface_without_ethernet_is_served_like_any_other() {
     // The repair must put the program back at the start of its chain.
     let index = links.uplinks.subscribe().borrow()[1].index;
     std::fs::remove_file(node.pin_dir().join(format!("links/l3_egress_{index}"))).unwrap();
-    assert!(missing().contains(&"l3_egress".to_owned()));
+    // It counts as another's program until the kernel has detached it.
+    wait_until("the program to be detached", WITHIN, || Ok(missing() == ["l3_egress"])).unwrap();
     links.take_up(|_| true);
     node.kill();
     node.revive().unwrap();
