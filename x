@@ -82,6 +82,15 @@ help | --help | -h) ;;
     ;;
 esac
 
+# Cargo compares only modification times, and paths relative to the workspace, so it would take another checkout's crates
+# for this one's. Without their fingerprints, it compiles them again. The dependencies are kept.
+checkout=$(pwd -P)
+if [ "$(cat "$CARGO_TARGET_DIR/checkout" 2>/dev/null)" != "$checkout" ]; then
+    mkdir -p "$CARGO_TARGET_DIR"
+    find "$CARGO_TARGET_DIR/" \( -path '*/.fingerprint/skep-*' -o -path '*/.fingerprint/xtask-*' \) -prune -exec rm -r {} +
+    printf '%s\n' "$checkout" >"$CARGO_TARGET_DIR/checkout"
+fi
+
 # Timestamps for the table of step durations.
 SKEP_STEPS="$started $(date +%s)"
 export SKEP_STEPS
