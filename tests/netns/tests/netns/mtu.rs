@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
 use skep_netns::{Cluster, LINK, OUTSIDE, POD_PORT, Setup, ask, call, datagrams, datagrams_at, there_and_back};
-use skep_testkit::Netns;
+use skep_testkit::{Netns, wait_until};
 
 /// Routers may limit the rate of errors, and the first one may be lost while neighbours are
 /// resolved.
@@ -101,8 +101,9 @@ pub(crate) fn learns(socket: &UdpSocket, payload: usize, expected: i32) {
         if path_mtu(socket) == expected {
             let error = socket.send(&vec![b'x'; payload]).unwrap_err();
             assert_eq!(error.raw_os_error(), Some(libc::EMSGSIZE), "{error}");
-            // Later errors may still be queued, and each makes one call fail.
-            assert!((0..10).any(|_| ask(socket).is_ok()), "a datagram within the MTU did not arrive");
+            // Datagrams queue up while a neighbour is resolved, which waits up to two seconds for a
+            // new link's duplicate address detection. Each gets an error that makes one call fail.
+            wait_until("the reply to a datagram within the MTU", WITHIN, || Ok(ask(socket).is_ok())).unwrap();
             return;
         }
         std::thread::sleep(Duration::from_millis(20));
