@@ -1,6 +1,7 @@
 //! Compiles the protocols.
 
 fn main() -> std::io::Result<()> {
+    println!("cargo::rerun-if-changed=proto");
     // The kubelet checkpoints these responses.
     const KEPT: [&str; 5] = [
         "v1beta1.ContainerAllocateResponse",

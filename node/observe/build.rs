@@ -1,6 +1,7 @@
 //! Compiles the protocol.
 
 fn main() -> std::io::Result<()> {
+    println!("cargo::rerun-if-changed=proto");
     // The CLI prints what it receives as JSON or YAML, and reads the JSON of other nodes. Nodes of
     // another version may lack fields.
     let mut build = tonic_prost_build::configure()
