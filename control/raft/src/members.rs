@@ -94,7 +94,11 @@ impl Store {
         match change {
             // A member never applies its own removal.
             Change::Remove(id) if id == running.node_id => running.ask_leader(Order::Change(change)).await.map(|_| ()),
-            change => running.lead(Order::Change(change)).await.map(|_| ()),
+            change => {
+                let done = running.ask_leader(Order::Change(change)).await?;
+                running.catch_up(done.index).await?;
+                running.wait_for_membership(done.index).await
+            }
         }
     }
 }
@@ -162,6 +166,14 @@ impl Running {
         timeout(self.timing.election.start, self.call(id, &Request::Applied)).await.ok()?.ok()
     }
 
+    /// Waits until Raft's metrics, from which members are read, have the membership of this log
+    /// index. openraft 0.10 can apply an entry and respond before it updates them.
+    async fn wait_for_membership(&self, index: u64) -> Result<(), StoreError> {
+        let is_current = |metrics: &Metrics| metrics.membership_config.log_id().map_or(0, |id| id.index) >= index;
+        let current = self.raft.wait(Some(REQUEST_TIMEOUT)).metrics(is_current, "the new membership").await;
+        current.map(|_| ()).map_err(|error| StoreError::Unavailable { reason: error.to_string() })
+    }
+
     /// Changes the membership. Only the leader can.
     pub(crate) async fn change(&self, change: Change) -> Result<Done, Failure> {
         let metrics = self.metrics(Metrics::clone);
@@ -223,7 +235,11 @@ impl Running {
             return Err(Failure::Retry("timed out waiting for a quorum".to_owned()));
         };
         match changed {
-            Ok(written) => Ok(Done { index: written.log_id.index, response: written.data }),
+            Ok(written) => {
+                // Otherwise the next change would be checked against the previous membership.
+                self.wait_for_membership(written.log_id.index).await.map_err(Failure::Final)?;
+                Ok(Done { index: written.log_id.index, response: written.data })
+            }
             Err(RaftError::Fatal(fatal)) => Err(Failure::Final(StoreError::Failed { reason: fatal.to_string() })),
             Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
                 error @ (ChangeMembershipError::EmptyMembership(_) | ChangeMembershipError::LearnerNotFound(_)),

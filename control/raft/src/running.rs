@@ -108,7 +108,7 @@ impl Running {
     }
 
     /// Waits until this member has applied an entry.
-    async fn catch_up(&self, index: u64) -> Result<(), StoreError> {
+    pub(crate) async fn catch_up(&self, index: u64) -> Result<(), StoreError> {
         let applied = timeout(REQUEST_TIMEOUT, self.state.wait_for(index)).await;
         let behind = || Err(StoreError::Unavailable { reason: "timed out catching up with the leader".to_owned() });
         applied.unwrap_or_else(|_| behind())

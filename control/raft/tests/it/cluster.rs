@@ -246,6 +246,21 @@ async fn a_store_that_was_alone_becomes_the_first_member() {
     assert!(matches!(refused, Err(StoreError::Invalid { .. })), "{refused:?}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 8)]
+async fn a_membership_change_is_listed_as_soon_as_it_returns() {
+    for size in [1, 3] {
+        let fleet = Fleet::calm(size).await;
+        let store = fleet.store(size);
+        let is_listed = async |id| store.members().await.unwrap().iter().any(|member| member.id == id);
+        for id in 10..60 {
+            store.add_member(id, "127.0.0.1:1").await.unwrap();
+            assert!(is_listed(id).await, "member {id} was added to a cluster of {size}");
+            store.remove_member(id).await.unwrap();
+            assert!(!is_listed(id).await, "member {id} was removed from a cluster of {size}");
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removal_that_would_lose_the_majority_is_refused() {
     let mut fleet = Fleet::calm(3).await;
