@@ -422,10 +422,13 @@ mod tests {
 
     async fn run(options: StoreServerOptions) -> (Client, impl AsyncFnOnce()) {
         let (stop, socket) = (CancellationToken::new(), store_socket(&options.state_dir));
-        let serving = tokio::spawn(serve_store(options, stop.clone()));
+        let mut serving = tokio::spawn(serve_store(options, stop.clone()));
         let endpoints = vec![format!("unix://{}", socket.display())];
         let client = Client::new(&ClientOptions { endpoints, ..ClientOptions::default() }).unwrap();
-        client.ready().await;
+        tokio::select! {
+            () = client.ready() => {}
+            ended = &mut serving => panic!("the store did not start: {ended:?}"),
+        }
         (client, async move || {
             stop.cancel();
             serving.await.unwrap().unwrap();
@@ -488,12 +491,12 @@ mod tests {
         assert_eq!(client.txn(put("b")).await.unwrap().revision, revision + REVISIONS_SKIPPED + 1);
         stop().await;
     }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_standalone_store_gets_a_second_member() {
         let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let listen = || TcpListener::bind("127.0.0.1:0").unwrap();
-        let peer = || Some(listen().local_addr().unwrap());
-        let listener = listen();
+        let peer = || skep_guard::free_ports().map(|[port]| Some(([127, 0, 0, 1], port).into())).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
         let store = Embedded { listener: Some(listener), ..Embedded::default() };
         let state_dir = first.path().to_owned();

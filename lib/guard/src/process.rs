@@ -1,6 +1,6 @@
 //! Child processes that end with their guard, and waiting with a timeout.
 
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 
@@ -79,16 +79,22 @@ impl Drop for Process {
     }
 }
 
-/// Distinct loopback ports that are free now, for servers that cannot choose their own.
+/// Distinct loopback TCP ports for servers that cannot choose their own.
+///
+/// Each has a connection in `TIME_WAIT`. For 60 seconds, Linux thus assigns it to no other socket,
+/// but a server can bind it with `SO_REUSEADDR`, which Rust and Go set on listeners.
 ///
 /// # Errors
 /// Binding a socket fails.
 pub fn free_ports<const N: usize>() -> Result<[u16; N]> {
-    let (mut ports, mut held) = ([0; N], Vec::new());
+    let mut ports = [0; N];
     for port in &mut ports {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("find a free port")?;
-        *port = listener.local_addr()?.port();
-        held.push(listener);
+        let address = listener.local_addr()?;
+        let _client = TcpStream::connect(address).context("reserve a free port")?;
+        // The side that closes first enters `TIME_WAIT`.
+        drop(listener.accept().context("reserve a free port")?);
+        *port = address.port();
     }
     Ok(ports)
 }

@@ -186,7 +186,7 @@ async fn start(binary: &OsStr, address: SocketAddr, upstream: Option<SocketAddr>
 }
 
 async fn record(binary: &OsStr) {
-    let address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let [address] = skep_guard::free_ports().unwrap().map(|port| ([127, 0, 0, 1], port).into());
     let (_coredns, version) = start(binary, address, None).await;
     let mut table = Table::new();
     for (question, query) in questions() {
