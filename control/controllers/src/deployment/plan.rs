@@ -60,7 +60,8 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
     } else {
         sets.update_new();
         proportional::plan_scale(&mut sets);
-        if sets.settings.paused {
+        // A ReplicaSet that is only now scaled to zero may have pods that its status lacks.
+        if sets.settings.paused && sets.steps.is_empty() {
             rollout::plan_cleanup(&mut sets);
         }
     }

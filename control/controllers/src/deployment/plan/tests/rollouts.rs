@@ -94,6 +94,40 @@ fn a_rollout_whose_template_size_and_strategy_change_at_once_ends() {
 }
 
 #[test]
+fn a_replica_set_whose_status_is_stale_stays_in_the_history() {
+    let mut world = World::new(deployment(3, "a", rolling(1, 0)));
+    world.deployment.spec.revision_history_limit = Some(0);
+    world.step();
+    // The status does not count the new pods yet.
+    world.step_set(0);
+    world.set_image("b");
+    world.step();
+    world.play(Event::Apply { image: Some("c"), replicas: None, strategy: Some(json!({"type": "Recreate"})) });
+    world.step();
+    // A paused Deployment scales up its newest ReplicaSet, and cleans up the others.
+    world.deployment.spec.paused = Some(true);
+    world.step();
+    world.step();
+    assert_eq!(world.sizes(), [0, 3]);
+    world.run();
+    assert_eq!(world.sizes(), [3]);
+}
+
+#[test]
+fn a_replica_set_is_not_scaled_down_and_deleted_at_once() {
+    let mut world = World::new(deployment(3, "a", rolling(1, 0)));
+    world.deployment.spec.revision_history_limit = Some(0);
+    world.step();
+    world.step_set(0);
+    world.play(Event::Pause(true));
+    world.play(Event::Apply { image: Some("b"), replicas: Some(0), strategy: None });
+    world.step();
+    assert_eq!(world.sizes(), [0]);
+    world.run();
+    assert!(world.sets.is_empty() && world.pods.is_empty());
+}
+
+#[test]
 fn a_deployment_reports_a_stuck_old_pod() {
     let mut world = rolled_out(1, json!({"type": "Recreate"}));
     world.set_image("b");

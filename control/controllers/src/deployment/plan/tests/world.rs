@@ -74,15 +74,23 @@ impl World {
             Step::Create(mut set) => {
                 set.metadata.uid = set.metadata.name.clone();
                 set.metadata.creation_timestamp = Some(Time(self.clock));
+                set.metadata.generation = Some(1);
                 self.assert_alone(&set, 0);
                 self.sets.push(*set);
             }
-            Step::Update { new, from } => {
+            Step::Update { mut new, from } => {
                 self.assert_alone(&new, from);
                 let held = self.sets.iter_mut().find(|set| set.metadata.uid == new.metadata.uid).unwrap();
+                // As the API server does. It tells the Deployment that the status is stale.
+                new.metadata.generation = held.metadata.generation.map(|old| old + i64::from(new.spec != held.spec));
                 *held = *new;
             }
-            Step::Delete(gone) => self.sets.retain(|set| set.metadata.uid != gone.metadata.uid),
+            Step::Delete(gone) => {
+                let uid = gone.metadata.uid.as_deref().unwrap();
+                let is_running = |pod: &Arc<Pod>| pod::is_active(pod) && is_controlled_by(&pod.metadata, uid);
+                assert!(!self.pods.iter().any(is_running), "{uid} is deleted with active pods");
+                self.sets.retain(|set| set.metadata.uid != gone.metadata.uid);
+            }
         }
     }
 
