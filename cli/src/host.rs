@@ -27,7 +27,6 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
 use self::machine::Machine;
-pub(crate) use self::machine::{check_api, check_datapath};
 use crate::config::{self, Config};
 use crate::subprocess::output;
 

@@ -6,6 +6,7 @@ mod bench;
 mod certificate;
 mod clean;
 mod config;
+mod health;
 mod host;
 mod ingress;
 mod kubectl;

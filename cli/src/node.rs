@@ -107,7 +107,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 
 fn report_readiness(manager: Option<Manager>) {
     if let Some(manager) = manager {
-        tokio::spawn(manager.report(crate::host::check_datapath));
+        tokio::spawn(manager.report(crate::health::check_datapath));
     }
 }
 

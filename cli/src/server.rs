@@ -220,7 +220,7 @@ async fn serve(args: &Args, outside: TcpSocket, manager: Option<crate::systemd::
         let kubeconfig = kubeconfig.clone();
         tokio::spawn(manager.report(move || {
             let kubeconfig = kubeconfig.clone();
-            async move { crate::host::check_api(&kubeconfig).await }
+            async move { crate::health::check_api(&kubeconfig).await }
         }));
     }
 

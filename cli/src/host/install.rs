@@ -12,12 +12,13 @@ use skep_join::{CaHash, Identity, Trust};
 use skep_server::{Token, TokenUse};
 
 use super::daemon::{Daemon, has_systemd};
-use super::machine::{NODE_HEALTH, Node, Server, Wait};
+use super::machine::{Node, Server, Wait};
 use super::plan::{Consent, Plan};
 use super::{
     BINARY, DIR, Machine, OWN_BINARY, RECORD, Record, USER, is_installed_binary, lock, open, output, user_exists, write,
 };
 use super::{firewall, interfaces};
+use crate::health::NODE_HEALTH;
 use crate::config::{self, Config};
 
 /// The sysctls that a node changes, relative to `/proc/sys/net`.

@@ -1,6 +1,6 @@
 //! This machine's daemons: their configuration and health checks.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -12,16 +12,12 @@ use kube::config::Kubeconfig;
 use kube::{Api, Client};
 use serde_json::json;
 use skep_server::{ServerEntry, StoreOptions};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 
 use super::daemon::Daemon;
 use super::plan::Plan;
 use super::{BINARY, FIRST_RELEASE, version};
 use crate::config::Config;
-
-/// The node's health endpoint, which reports whether the eBPF maps are in sync with the API.
-pub(super) const NODE_HEALTH: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 10249);
+use crate::health::{check_api, check_datapath};
 
 const READY_INTERVAL: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -216,24 +212,6 @@ impl Node {
         }
         readiness(&Api::<core::Node>::all(client).get(name).await?)
     }
-}
-
-/// Checks that the server of a kubeconfig is ready.
-pub(crate) async fn check_api(kubeconfig: &Path) -> Result<()> {
-    let request = http::Request::get("/readyz").body(Vec::new())?;
-    client(kubeconfig).await?.request_text(request).await.map(drop).context("get /readyz")
-}
-
-/// Checks that the local node has written all Services to the kernel.
-pub(crate) async fn check_datapath() -> Result<()> {
-    let mut stream = TcpStream::connect(NODE_HEALTH).await.context("the node is still starting")?;
-    stream.write_all(b"GET /livez HTTP/1.0\r\n\r\n").await?;
-    let mut response = String::new();
-    stream.take(4096).read_to_string(&mut response).await?;
-    // As with kube-proxy, the status is also 200 before the first sync.
-    let is_synced = response.split(' ').nth(1) == Some("200") && !response.contains(r#""lastUpdated": """#);
-    ensure!(is_synced, "Services are not synced to the kernel");
-    Ok(())
 }
 
 /// Returns the reason as an error if the Node is not ready.

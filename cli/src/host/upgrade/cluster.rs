@@ -16,7 +16,8 @@ use kube::{Api, ResourceExt as _};
 use semver::Version;
 
 use super::remote::{Binary, Host, Installed, Remote};
-use crate::host::machine::{check_api, client, in_time, readiness};
+use crate::health::check_api;
+use crate::host::machine::{client, in_time, readiness};
 use crate::host::plan::Plan;
 use crate::host::{BINARY, FIRST_RELEASE, OWN_BINARY, admin_kubeconfig, drain, output, version};
 use crate::settings::{block_on, duration};
