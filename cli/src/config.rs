@@ -191,6 +191,7 @@ mod tests {
         assert_eq!(config.words("node").unwrap().join(" "), node);
         assert_eq!(config.words("server").unwrap(), ["--without=dns,dashboard"]);
         assert_eq!(Config::decode(&config.encode().unwrap()).unwrap(), config);
+        assert_eq!(Config::decode("node: {link: eth0}").unwrap().words("node").unwrap(), ["--interface=eth0"]);
         assert_eq!(Config::decode("# nothing\n").unwrap(), Config::default());
     }
 
@@ -203,7 +204,7 @@ mod tests {
             ("node: {keep: yes}", "node.keep: must be true or false"),
             ("node: {max-pods: [1, 2]}", "node.max-pods: must be one value"),
             ("node: {name: }", "node.name: has no value"),
-            ("node: {link: [[a]]}", "node.link: must be a value"),
+            ("node: {interface: [[a]]}", "node.interface: must be a value"),
             ("node: {server: a, max-pods: many}", "node: invalid value 'many' for '--max-pods <COUNT>'"),
             ("node: {}", "node: the following required arguments were not provided: --server"),
         ] {

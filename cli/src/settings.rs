@@ -327,13 +327,13 @@ impl EmbeddedStore {
 #[derive(clap::Args)]
 pub(crate) struct Node {
     /// The node's addresses: one, or one per family, separated by a comma. The first is the primary
-    /// address [default: the address of the first --link].
+    /// address [default: the address of the first --interface].
     #[arg(long, value_delimiter = ',', value_name = "ADDRESS,…")]
     node_ip: Vec<IpAddr>,
     /// The node's external interfaces, starting with the one that reaches other nodes. Node ports
     /// are open on all their addresses, including future ones [default: the default route's
     /// interface].
-    #[arg(long, value_delimiter = ',', value_name = "NAME,…")]
+    #[arg(long = "interface", alias = "link", value_delimiter = ',', value_name = "NAME,…")]
     link: Vec<String>,
     /// Routing mode for pods on other nodes: native (direct routes) or vxlan (tunnel).
     #[arg(long, default_value_t = skep_noded::RoutingMode::Native)]
@@ -520,7 +520,7 @@ impl Node {
         let node_ips =
             if self.node_ip.is_empty() { vec![uplink::address_of(&links[0])?] } else { self.node_ip.clone() };
         for ip in &node_ips {
-            is_reached_from_pods("--node-ip", *ip).context("use the node's address on the --link interface")?;
+            is_reached_from_pods("--node-ip", *ip).context("use the node's address on the first --interface")?;
         }
         Ok((links, node_ips, self.keep))
     }

@@ -16,7 +16,7 @@ const EXAMPLES: &str = "\
 Examples:
   skep up                                         a cluster on this machine's own network
   skep up --kubeconfig ~/.kube/skep --image web.tar
-  skep up --name n1 --netns /run/netns/n1 --link eth0 --listen 127.0.0.1:0
+  skep up --name n1 --netns /run/netns/n1 --interface eth0 --listen 127.0.0.1:0
 
 More nodes join with `skep node`; `skep token create --print-join-command` prints the command.";
 

@@ -13,7 +13,7 @@ pub(crate) fn default_link() -> Result<String> {
     // Without IPv6 in the kernel this file does not exist.
     let six = fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap_or_default();
     let link = parse_default_link(&routes).or_else(|| parse_default_link_v6(&six));
-    link.context("no default route: set the node's interface with --link")
+    link.context("no default route: set the node's interface with --interface")
 }
 
 /// A line of `/proc/net/route` is: interface, destination, gateway, flags, … For the default route,
@@ -42,7 +42,7 @@ pub(crate) fn address_of(link: &str) -> Result<IpAddr> {
     let mut own = own.peekable();
     ensure!(
         own.peek().is_some(),
-        "no such interface {link:?}: change --link, or set the node's address with --node-ip"
+        "no such interface {link:?}: change --interface, or set the node's address with --node-ip"
     );
     let addresses: Vec<IpAddr> = own.filter_map(|interface| ip(&interface.address?)).collect();
     let first = addresses.iter().find(|ip| ip.is_ipv4()).or(addresses.first());

@@ -55,7 +55,7 @@ found a 'pod to pods of b' 'b does not answer' 'skep status, on b'
 router ip link set dev a1 master lan
 
 step "the way out is an interface that Skep does not know"
-refused b 'skep doctor --outside 203.0.113.1:80' 'uses eth0' 'add eth0 to node.link'
+refused b 'skep doctor --outside 203.0.113.1:80' 'uses eth0' 'add eth0 to node.interface'
 
 step "the daemon is stopped"
 on b 'systemctl stop skep-node'

@@ -46,7 +46,7 @@ between() {
     name=$1
     shift
     step "$name between the nodes: $*"
-    configure "link: [$name, eth1]" "$@"
+    configure "interface: [$name, eth1]" "$@"
     healthy
     on b 'skep net verify; curl --silent --fail --max-time 20 http://198.51.100.10:30080/' >/dev/null
 }

@@ -123,7 +123,7 @@ impl Drop for Running {
 
 fn skep(program: &Path, node: &Netns, cgroup: &Cgroup, dir: &Path) -> Command {
     let mut command = Command::new(program);
-    command.args(["node", "--only", "service-proxy", "--name", NODE_NAME, "--log", "warn", "--link", LINK]);
+    command.args(["node", "--only", "service-proxy", "--name", NODE_NAME, "--log", "warn", "--interface", LINK]);
     command.args(["--node-ip", &NODE.to_string(), "--server", &Feed::url()]);
     command.arg("--netns").arg(node.path()).arg("--cgroup-root").arg(cgroup.path());
     // There are no pods of a container runtime.

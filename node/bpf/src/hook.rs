@@ -157,7 +157,7 @@ fn program_text(id: u32, info: &sys::ProgInfo) -> String {
 /// Name of an interface in the calling thread's network namespace, or else its index.
 pub(crate) fn link_name(ifindex: u32) -> String {
     let name = nix::net::if_::if_indextoname(ifindex).ok().and_then(|name| name.into_string().ok());
-    name.unwrap_or_else(|| format!("link {ifindex}"))
+    name.unwrap_or_else(|| format!("interface {ifindex}"))
 }
 
 /// Pin and attach type of a program on an interface.

@@ -158,7 +158,7 @@ impl<'a> Exam<'a> {
                 Diagnosis::new(format!("the node itself does not reach {to}"), format!("ip route get {}", to.ip()))
             } else if let Some(link) = link.filter(|link| !self.options.links.contains(link)) {
                 let cause = format!("the route to {} uses {link}, where pods' packets are not masqueraded", to.ip());
-                Diagnosis::new(cause, format!("add {link} to node.link, and run `skep restart`"))
+                Diagnosis::new(cause, format!("add {link} to node.interface, and run `skep restart`"))
             } else if let Some(prefix) = self.options.masquerade_except.iter().find(|prefix| prefix.contains(&to.ip()))
             {
                 let cause =

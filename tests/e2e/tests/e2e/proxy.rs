@@ -125,7 +125,7 @@ impl Stock {
 
     fn start_proxy(&mut self, more: &[&str]) -> Result<()> {
         let mut command = Command::new(skep()?);
-        command.args(["node", "--only", "service-proxy", "--name", NODE, "--link", "eth0,eth1"]);
+        command.args(["node", "--only", "service-proxy", "--name", NODE, "--interface", "eth0,eth1"]);
         command.args(["--node-ip", &format!("{NODE_IP},{NODE_IP6}")]);
         command.args(["--server", &format!("https://{NODE_IP}:6443")]).args(more);
         command.arg("--kubeconfig").arg(self.path("proxy")).arg("--netns").arg(self.node.path());

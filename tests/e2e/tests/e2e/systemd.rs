@@ -55,7 +55,7 @@ impl Machine {
         let images = artifacts.images.iter().map(|image| format!("--image {} ", image.display()));
         let unit = format!(
             "[Unit]\nDefaultDependencies=no\nAfter=logind.service\n[Service]\nStandardError=append:{}\n\
-             ExecStart={} up --name {NAME} --node-ip 198.18.0.1 --link eth0 --sandbox-image {PAUSE} {} {} \
+             ExecStart={} up --name {NAME} --node-ip 198.18.0.1 --interface eth0 --sandbox-image {PAUSE} {} {} \
              --cgroup-driver systemd --runtime-handler crun=crun --pod-max-pids 77 --host-paths true \
              --shutdown-grace-period 30s --keep\n",
             log_path(NAME).display(),
