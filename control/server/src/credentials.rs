@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::pki::{self, Authority, Identity, Subject, write_private};
+use crate::pki::{self, CertificateAuthority, Identity, Subject, write_private};
 use crate::storage::unless_present;
 
 /// The file with the UID that this server's admin certificates share.
@@ -62,7 +62,7 @@ pub(crate) async fn follow_revoked(
 
 /// Issues and records a certificate for the administrator. It is a renewal of this server's earlier
 /// ones, unless those are revoked.
-pub(crate) async fn issue_admin(client: &Client, authority: &Authority, dir: &Path) -> Result<Identity> {
+pub(crate) async fn issue_admin(client: &Client, authority: &CertificateAuthority, dir: &Path) -> Result<Identity> {
     let (api, path) = (Api::<IssuedCertificate>::all(client.clone()), dir.join(ADMIN_UID_FILE));
     let issue = |uid: &str| {
         let identity = authority.issue_user(Subject { user: "kubernetes-admin", groups: &["system:masters"], uid })?;

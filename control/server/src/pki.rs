@@ -92,7 +92,7 @@ impl Ca {
 }
 
 /// A CA. Its key changes in a rotation.
-pub(crate) struct Authority {
+pub(crate) struct CertificateAuthority {
     keys: RwLock<Arc<Keys>>,
     pinned: Mutex<HashSet<String>>,
     clients: watch::Sender<ClientCas>,
@@ -174,14 +174,14 @@ impl Keys {
     }
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Reads a CA from `dir`, or creates it there. `other_pem` is also trusted.
     fn open(
         dir: &Path,
         ca: Ca,
         new_key: impl FnOnce() -> Result<KeyPair, rcgen::Error>,
         other_pem: &str,
-    ) -> Result<Authority> {
+    ) -> Result<CertificateAuthority> {
         let (certificate_path, key_path) = (dir.join(ca.certificate_file()), dir.join(ca.key_file()));
         if !certificate_path.exists() || !key_path.exists() {
             create_private_dir(dir)?;
@@ -192,7 +192,7 @@ impl Authority {
         }
         let keys = Keys::read(dir, ca, other_pem)?;
         let clients = watch::Sender::new(ClientCas::new(&keys.bundle_pem, HashSet::new())?);
-        Ok(Authority { keys: RwLock::new(Arc::new(keys)), pinned: Mutex::default(), clients })
+        Ok(CertificateAuthority { keys: RwLock::new(Arc::new(keys)), pinned: Mutex::default(), clients })
     }
 
     fn reload(&self, dir: &Path, ca: Ca, other_pem: &str) -> Result<()> {

@@ -13,7 +13,7 @@ use skep_https::Credential;
 use skep_registry::CertificateRequest;
 use time::OffsetDateTime;
 
-use crate::pki::{Authority, Subject};
+use crate::pki::{CertificateAuthority, Subject};
 
 /// Certificates are valid from this long before their creation, because clocks may differ, or from
 /// a tenth of their lifetime if that is shorter.
@@ -22,9 +22,9 @@ const BACKDATE_MAX: Duration = Duration::from_secs(300);
 /// Signs with the cluster's CAs.
 pub(crate) struct RequestSigner {
     /// The CA of client certificates.
-    pub(crate) clients: Arc<Authority>,
+    pub(crate) clients: Arc<CertificateAuthority>,
     /// The CA of the nodes' serving certificates.
-    pub(crate) nodes: Arc<Authority>,
+    pub(crate) nodes: Arc<CertificateAuthority>,
     /// The longest lifetime of a certificate.
     pub(crate) lifetime_max: Duration,
 }
@@ -152,7 +152,7 @@ mod tests {
         let signer = signer(dir.path());
         let order = CertificateOrder { is_serving: true, ..order(&crate::pki::request("a", &[]).unwrap().0) };
         let issued = block(&signer.sign(&order).unwrap());
-        let is_signed_by = |authority: &Authority| {
+        let is_signed_by = |authority: &CertificateAuthority| {
             let authority = block(&authority.bundle_pem());
             issued.parse_x509().unwrap().verify_signature(Some(authority.parse_x509().unwrap().public_key())).is_ok()
         };

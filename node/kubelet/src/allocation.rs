@@ -341,7 +341,7 @@ mod tests {
         assert_eq!(admit("a", "600m", false), Ok(()), "what the other wanted does not count");
         assert_eq!(admit("a", "600m", false), Ok(()));
         assert_eq!(admit("b", "600m", false).unwrap_err().0, "OutOfcpu");
-        assert_eq!(admit("b", "600m", true), Ok(()), "it runs since before the agent's start");
+        assert_eq!(admit("b", "600m", true), Ok(()), "it runs since before the kubelet's start");
         let text = "Node didn't have enough resource: pods, requested: 1, used: 2, capacity: 2";
         assert_eq!(admit("c", "0", false), Err(("OutOfpods", text.to_owned())));
         node.remove("a");

@@ -24,7 +24,7 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
-mod agent;
+mod startup;
 mod allocation;
 mod budget;
 mod clock;
@@ -57,7 +57,7 @@ mod usual_paths;
 mod volume;
 mod watches;
 
-pub use agent::{register, run, run_with};
+pub use startup::{register, run, run_with};
 pub use eviction::{Amount, EvictionOptions, Signal, Threshold, ThresholdError};
 pub use node::PodCidrTaken;
 pub use options::{CheckPod, CredentialProviders, ExternalCloud, Options, Reserved, ResourceOptions, SecurityOptions};

@@ -79,11 +79,11 @@ pub async fn run(
     let cgroups = preflight::check(options.outside_runtime.is_none())?;
     let _lock = Lock::acquire(&options.state_dir)?;
     if options.pod_cidrs.is_empty() {
-        let agent = agent_options(&options, PathBuf::new());
+        let kubelet = kubelet_options(&options, PathBuf::new());
         let file = options.state_dir.join("cni/ranges");
         options.pod_cidrs = tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            ranges = pod_cidr::allocated(agent, &client, &file) => ranges?,
+            ranges = pod_cidr::allocated(kubelet, &client, &file) => ranges?,
         };
         options.validate()?;
     }
@@ -164,11 +164,11 @@ async fn serve(
     });
     let volumes = options.clone();
     tasks.spawn("local-volumes", move |stop| serve_local_volumes(volumes.clone(), stop));
-    let mut agent = skep_kubelet::Options { tls: Some(tls), trust, ..agent_options(options, node.cri_socket()) };
-    agent.eviction.kept_images.clone_from(&node.kept_images);
-    agent.shutdown = skep_kubelet::Shutdown { begin: shutdown, stages: options.shutdown_stages.clone() };
-    agent.routes = node.inspect.clone().map(skep_observe::routes).unwrap_or_default();
-    agent.network = Some(stream.clone());
+    let mut kubelet = skep_kubelet::Options { tls: Some(tls), trust, ..kubelet_options(options, node.cri_socket()) };
+    kubelet.eviction.kept_images.clone_from(&node.kept_images);
+    kubelet.shutdown = skep_kubelet::Shutdown { begin: shutdown, stages: options.shutdown_stages.clone() };
+    kubelet.routes = node.inspect.clone().map(skep_observe::routes).unwrap_or_default();
+    kubelet.network = Some(stream.clone());
     let own = skep_kubelet::Watches::share(&client, &options.name, replica.clone(), &mut watches.node);
     let api = client.clone();
     tasks.spawn("network-stream", move |stop| {
@@ -177,7 +177,7 @@ async fn serve(
     });
     let own_node = skep_informer::watch(&client, Config::default().fields(&format!("metadata.name={}", options.name)));
     let _watching = AbortOnDropHandle::new(tokio::spawn(watches.node.run(own_node)));
-    let ended = skep_kubelet::run_with(agent, client, own, stop.clone()).await.context("kubelet");
+    let ended = skep_kubelet::run_with(kubelet, client, own, stop.clone()).await.context("kubelet");
     tasks.stop().await;
     ended
 }
@@ -212,7 +212,7 @@ async fn serve_local_volumes(options: Options, stop: CancellationToken) {
     }
 }
 
-fn agent_options(options: &Options, cri_socket: PathBuf) -> skep_kubelet::Options {
+fn kubelet_options(options: &Options, cri_socket: PathBuf) -> skep_kubelet::Options {
     skep_kubelet::Options {
         pod_cidrs: options.pod_cidrs.iter().map(ToString::to_string).collect(),
         second_node_ip: options.node_ips.get(1).copied(),

@@ -22,32 +22,32 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// The file cannot be written.
-pub(crate) async fn allocated(mut agent: skep_kubelet::Options, client: &Client, file: &Path) -> Result<Vec<IpNet>> {
-    agent.pod_cidrs = load(file);
+pub(crate) async fn allocated(mut kubelet: skep_kubelet::Options, client: &Client, file: &Path) -> Result<Vec<IpNet>> {
+    kubelet.pod_cidrs = load(file);
     let api = Api::<Node>::all(client.clone());
-    let held: Vec<IpNet> = agent.pod_cidrs.iter().filter_map(|range| range.parse().ok()).collect();
+    let held: Vec<IpNet> = kubelet.pod_cidrs.iter().filter_map(|range| range.parse().ok()).collect();
     loop {
         let registered = tokio::select! {
-            registered = skep_kubelet::register(&agent, client) => registered,
-            () = tokio::time::sleep(API_WAIT), if !agent.pod_cidrs.is_empty() => {
-                tracing::warn!(node = agent.node_name, "API server unreachable; starting with the pod CIDR of the last run");
+            registered = skep_kubelet::register(&kubelet, client) => registered,
+            () = tokio::time::sleep(API_WAIT), if !kubelet.pod_cidrs.is_empty() => {
+                tracing::warn!(node = kubelet.node_name, "API server unreachable; starting with the pod CIDR of the last run");
                 return Ok(held);
             }
         };
         let node = match registered {
             Ok(node) => node,
             Err(taken) => {
-                tracing::warn!(node = agent.node_name, %taken, "requesting another pod CIDR");
-                agent.pod_cidrs.clear();
+                tracing::warn!(node = kubelet.node_name, %taken, "requesting another pod CIDR");
+                kubelet.pod_cidrs.clear();
                 continue;
             }
         };
         if !ranges(&node).is_empty() {
             return save(&node, file);
         }
-        tracing::info!(node = agent.node_name, "waiting for a pod CIDR");
+        tracing::info!(node = kubelet.node_name, "waiting for a pod CIDR");
         let has_range = |node: Option<&Node>| node.is_some_and(|node| !ranges(node).is_empty());
-        match tokio::time::timeout(CHECK_INTERVAL, await_condition(api.clone(), &agent.node_name, has_range)).await {
+        match tokio::time::timeout(CHECK_INTERVAL, await_condition(api.clone(), &kubelet.node_name, has_range)).await {
             Ok(Ok(Some(node))) => return save(&node, file),
             Ok(Err(error)) => tracing::warn!(%error, "failed to watch the Node object; retrying"),
             Ok(Ok(None)) | Err(_) => {}

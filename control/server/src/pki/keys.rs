@@ -13,7 +13,7 @@ use rcgen::KeyPair;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::{Authority, Ca, certificates, read_if_present, write_private};
+use super::{CertificateAuthority, Ca, certificates, read_if_present, write_private};
 
 pub(crate) const ROTATION_FILE: &str = "rotation.json";
 const TOKEN_KEY_FILE: &str = "sa.key";
@@ -80,7 +80,7 @@ pub(crate) struct Pki {
 
 struct State {
     rotation: Rotation,
-    opened: BTreeMap<Ca, Arc<Authority>>,
+    opened: BTreeMap<Ca, Arc<CertificateAuthority>>,
 }
 
 impl Pki {
@@ -100,7 +100,7 @@ impl Pki {
     }
 
     /// A CA. The first use creates its files.
-    pub(crate) fn authority(&self, ca: Ca) -> Result<Arc<Authority>> {
+    pub(crate) fn authority(&self, ca: Ca) -> Result<Arc<CertificateAuthority>> {
         // Derived, so that all servers of a cluster that predates this CA create the same one.
         let cluster = (ca == Ca::Nodes).then(|| self.authority(Ca::Cluster)).transpose()?;
         let new_key = || match cluster {
@@ -114,13 +114,13 @@ impl Pki {
         if let Some(opened) = state.opened.get(&ca) {
             return Ok(Arc::clone(opened));
         }
-        let opened = Arc::new(Authority::open(&self.dir, ca, new_key, state.rotation.other(&ca.certificate_file()))?);
+        let opened = Arc::new(CertificateAuthority::open(&self.dir, ca, new_key, state.rotation.other(&ca.certificate_file()))?);
         state.opened.insert(ca, Arc::clone(&opened));
         Ok(opened)
     }
 
     /// The CAs that have files.
-    pub(crate) fn authorities(&self) -> Result<Vec<(Ca, Arc<Authority>)>> {
+    pub(crate) fn authorities(&self) -> Result<Vec<(Ca, Arc<CertificateAuthority>)>> {
         let present = Ca::ALL.into_iter().filter(|ca| self.dir.join(ca.certificate_file()).exists());
         present.map(|ca| Ok((ca, self.authority(ca)?))).collect()
     }

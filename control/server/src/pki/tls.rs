@@ -16,19 +16,19 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use skep_https::{ClientAuth, ServerTls};
 use time::{Duration, OffsetDateTime};
 
-use super::{Authority, Identity, Keys, LEAF_VALID};
+use super::{CertificateAuthority, Identity, Keys, LEAF_VALID};
 
 /// Issues a certificate from a CA.
-type Issue = dyn Fn(&Authority) -> Result<Identity> + Send + Sync;
+type Issue = dyn Fn(&CertificateAuthority) -> Result<Identity> + Send + Sync;
 
-impl Authority {
+impl CertificateAuthority {
     /// TLS settings for a server with a certificate of this CA, whose clients have one of
     /// `clients`.
     pub(crate) fn server_tls(
         self: &Arc<Self>,
         clients: &Self,
         auth: ClientAuth,
-        issue: impl Fn(&Authority) -> Result<Identity> + Send + Sync + 'static,
+        issue: impl Fn(&CertificateAuthority) -> Result<Identity> + Send + Sync + 'static,
     ) -> Result<ServerTls> {
         let certificate = RenewableCertificate::new(Arc::clone(self), LEAF_VALID, issue)?;
         Ok(ServerTls::new(Arc::new(certificate), clients.clients.subscribe(), auth))
@@ -39,7 +39,7 @@ impl Authority {
     pub(crate) fn client_tls(
         self: &Arc<Self>,
         servers: &Arc<Self>,
-        issue: impl Fn(&Authority) -> Result<Identity> + Send + Sync + 'static,
+        issue: impl Fn(&CertificateAuthority) -> Result<Identity> + Send + Sync + 'static,
     ) -> Result<Arc<ClientConfig>> {
         let mut config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
             .with_safe_default_protocol_versions()?
@@ -60,13 +60,13 @@ pub(super) fn server_verifier(bundle_pem: &str) -> Result<Arc<WebPkiServerVerifi
     Ok(WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider())).build()?)
 }
 
-impl fmt::Debug for Authority {
+impl fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Authority").finish_non_exhaustive()
+        f.debug_struct("CertificateAuthority").finish_non_exhaustive()
     }
 }
 
-impl ServerCertVerifier for Authority {
+impl ServerCertVerifier for CertificateAuthority {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -104,7 +104,7 @@ impl ServerCertVerifier for Authority {
 /// A certificate for TLS. The first connection after two thirds of its lifetime, or after a change
 /// of its CA, gets a new one.
 struct RenewableCertificate {
-    authority: Arc<Authority>,
+    authority: Arc<CertificateAuthority>,
     issue: Box<Issue>,
     lifetime: Duration,
     current: Mutex<Current>,
@@ -119,9 +119,9 @@ struct Current {
 impl RenewableCertificate {
     /// `issue` makes certificates that are valid for `lifetime`.
     fn new(
-        authority: Arc<Authority>,
+        authority: Arc<CertificateAuthority>,
         lifetime: Duration,
-        issue: impl Fn(&Authority) -> Result<Identity> + Send + Sync + 'static,
+        issue: impl Fn(&CertificateAuthority) -> Result<Identity> + Send + Sync + 'static,
     ) -> Result<Self> {
         let current = Mutex::new(renewed(&authority, &issue, lifetime)?);
         Ok(Self { authority, issue: Box::new(issue), lifetime, current })
@@ -141,7 +141,7 @@ impl RenewableCertificate {
     }
 }
 
-fn renewed(authority: &Authority, issue: &Issue, lifetime: Duration) -> Result<Current> {
+fn renewed(authority: &CertificateAuthority, issue: &Issue, lifetime: Duration) -> Result<Current> {
     let (signer, mut identity) = (authority.keys(), issue(authority)?);
     // This process's clients need the chain too: nodes and extension servers may know only an
     // earlier CA.
@@ -186,7 +186,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let pki = Pki::open(dir.path().to_owned()).unwrap();
         let certificate = |lifetime| {
-            let issue = |ca: &Authority| ca.issue_client("a", &[]);
+            let issue = |ca: &CertificateAuthority| ca.issue_client("a", &[]);
             RenewableCertificate::new(pki.authority(Ca::Cluster).unwrap(), lifetime, issue).unwrap()
         };
         let old = certificate(Duration::ZERO);

@@ -84,7 +84,7 @@ mod tests {
         let own = |names: &[&str]| -> BTreeSet<String> { names.iter().map(|name| (*name).to_owned()).collect() };
         assert!(pulls.allows("r/a:1", "a", &own(&[])), "it was there before");
         pulls.start("r/a:1").unwrap();
-        assert!(!pulls.allows("r/a:1", "a", &own(&["x"])), "the agent ended during the pull");
+        assert!(!pulls.allows("r/a:1", "a", &own(&["x"])), "the kubelet ended during the pull");
         pulls.succeed("r/a:1", "a", Some("x".to_owned())).unwrap();
         let pulls = Pulls::open(dir.path()).unwrap();
         assert!(pulls.allows("r/a:1", "a", &own(&["x", "y"])));

@@ -231,7 +231,7 @@ spec:
         let resources = spec.containers[0].resources.clone().unwrap();
         assert_eq!(resources.requests.unwrap()["cpu"].0, "1");
         let other = |text: &str, path: &str| parse(text, Path::new(path), "node-1", CHECK).unwrap().metadata.uid;
-        assert_eq!(other(MANIFEST, "/m/web.yaml"), pod.metadata.uid, "a restarted agent finds its containers");
+        assert_eq!(other(MANIFEST, "/m/web.yaml"), pod.metadata.uid, "a restarted kubelet finds its containers");
         assert_ne!(other(MANIFEST, "/m/b.yaml"), pod.metadata.uid);
         assert_ne!(other(&MANIFEST.replace("web:1", "web:2"), "/m/web.yaml"), pod.metadata.uid);
     }

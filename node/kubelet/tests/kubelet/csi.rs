@@ -172,7 +172,7 @@ impl Node for Driver {
 async fn volumes_of_a_driver_are_staged_once_and_published_for_each_pod() {
     let site = Site::start().await;
     let (api, root) = (Api::new(), site.root());
-    let agent = site.agent(&api);
+    let kubelet = site.kubelet(&api);
     api.put(
         "csidrivers",
         json!({"metadata": {"name": NAME}, "spec": {"attachRequired": false, "podInfoOnMount": true}}),
@@ -221,12 +221,12 @@ async fn volumes_of_a_driver_are_staged_once_and_published_for_each_pod() {
     assert_eq!(driver.calls(), ["expand a to 2147483648"]);
 
     // The restarted kubelet finds the volume and the running driver.
-    agent.stop().await;
-    let agent = site.agent(&api);
+    kubelet.stop().await;
+    let kubelet = site.kubelet(&api);
     begin_delete(&api, "stays");
     api.wait("it is gone", |api| api.get("pods", "ns", "stays").is_none().then_some(())).await;
     assert_eq!(driver.calls(), ["unpublish a", "unstage a"]);
     assert!(data.join("a/file").exists());
-    agent.stop().await;
+    kubelet.stop().await;
     site.end().await;
 }

@@ -43,14 +43,14 @@ impl Site {
     }
 
     fn root(&self) -> PathBuf {
-        self.dir.path().join("agent")
+        self.dir.path().join("root")
     }
 
-    fn agent(&self, api: &Api) -> Agent {
-        self.agent_with(api, |_| {})
+    fn kubelet(&self, api: &Api) -> Kubelet {
+        self.kubelet_with(api, |_| {})
     }
 
-    fn agent_with(&self, api: &Api, change: impl FnOnce(&mut Options)) -> Agent {
+    fn kubelet_with(&self, api: &Api, change: impl FnOnce(&mut Options)) -> Kubelet {
         let socket = self.containerd.as_ref().unwrap().socket().to_owned();
         let mut options = Options::new("node", "127.0.0.1".parse().unwrap(), self.root(), socket);
         options.cgroup_parent.clone_from(&self.cgroup);
@@ -59,7 +59,7 @@ impl Site {
         change(&mut options);
         let stop = CancellationToken::new();
         let task = tokio::spawn(skep_kubelet::run(options, api.client(), stop.clone()));
-        Agent { stop, task }
+        Kubelet { stop, task }
     }
 
     async fn end(mut self) {
@@ -74,12 +74,12 @@ impl Drop for Site {
     }
 }
 
-struct Agent {
+struct Kubelet {
     stop: CancellationToken,
     task: tokio::task::JoinHandle<anyhow::Result<()>>,
 }
 
-impl Agent {
+impl Kubelet {
     async fn stop(self) {
         self.stop.cancel();
         self.task.await.unwrap().unwrap();
@@ -160,7 +160,7 @@ async fn pods_from_birth_to_end() {
         "configmaps",
         json!({"metadata": {"name": "settings", "namespace": "ns"}, "data": {"key": "configured\n"}}),
     );
-    let agent = site.agent(&api);
+    let kubelet = site.kubelet(&api);
     api.wait("node ready", |api| api.get("nodes", "", "node").filter(|node| condition(node, "Ready"))).await;
 
     api.put("pods", served());
@@ -190,9 +190,9 @@ async fn pods_from_birth_to_end() {
     assert!(api.history("pods", "missing").iter().any(|pod| waiting(pod, "ErrImagePull")));
 
     // A restarted kubelet adopts the containers.
-    agent.stop().await;
+    kubelet.stop().await;
     let versions = api.history("pods", "web").len();
-    let agent = site.agent(&api);
+    let kubelet = site.kubelet(&api);
     api.put("pods", pod("after", "sleep 1000", &json!({})));
     api.wait("next pod ready", |api| api.get("pods", "ns", "after").filter(|pod| condition(pod, "Ready"))).await;
     let adopted = api.get("pods", "ns", "web").unwrap();
@@ -209,7 +209,7 @@ async fn pods_from_birth_to_end() {
     let last = api.history("pods", "web").pop().unwrap();
     assert_eq!(state(&last)["state"]["terminated"]["exitCode"], 7, "{last}");
     assert_eq!(last["status"]["phase"], "Failed");
-    agent.stop().await;
+    kubelet.stop().await;
     let left = |dir: &str| std::fs::read_dir(site.root().join(dir)).unwrap().count();
     assert_eq!((left("pods"), left("logs/pods")), (0, 0));
     let pods = Cgroups::detect().unwrap().unified().dir(&format!("{}/pods", site.cgroup));
@@ -233,7 +233,7 @@ fn setting(site: &Site, pod: &Value, files: [&str; 2]) -> String {
 async fn running_pods_are_resized() {
     let site = Site::start().await;
     let api = Api::new();
-    let agent = site.agent(&api);
+    let kubelet = site.kubelet(&api);
     api.wait("node ready", |api| api.get("nodes", "", "node").filter(|node| condition(node, "Ready"))).await;
     let amounts = |cpu: &str, memory: &str| {
         let amounts = json!({"cpu": cpu, "memory": memory});
@@ -306,7 +306,7 @@ async fn running_pods_are_resized() {
         begin_delete(&api, name);
         api.wait(name, |api| api.get("pods", "ns", name).is_none().then_some(())).await;
     }
-    agent.stop().await;
+    kubelet.stop().await;
     site.end().await;
 }
 
@@ -314,10 +314,10 @@ async fn running_pods_are_resized() {
 async fn a_shim_without_a_sandbox_is_removed_and_others_stay() {
     let mut site = Site::start().await;
     let api = Api::new();
-    let agent = site.agent(&api);
+    let kubelet = site.kubelet(&api);
     api.put("pods", pod("kept", "sleep 1000", &json!({})));
     api.wait("pod ready", |api| api.get("pods", "ns", "kept").filter(|pod| condition(pod, "Ready"))).await;
-    agent.stop().await;
+    kubelet.stop().await;
     let (cgroups, cgroup) = (Cgroups::detect().unwrap(), format!("{}/containerd", site.cgroup));
     let before = cgroups.processes(&cgroup);
 
@@ -346,7 +346,7 @@ async fn a_shim_without_a_sandbox_is_removed_and_others_stay() {
 async fn a_pod_is_deleted_although_cri_has_lost_a_task() {
     let site = Site::start().await;
     let api = Api::new();
-    let agent = site.agent(&api);
+    let kubelet = site.kubelet(&api);
     // The init container exits the first time, and keeps running the second time.
     let mut object = pod("lost", "sleep 1000 & trap exit TERM; wait", &json!({}));
     let mut init = object["spec"]["containers"][0].clone();
@@ -365,6 +365,6 @@ async fn a_pod_is_deleted_although_cri_has_lost_a_task() {
 
     begin_delete(&api, "lost");
     api.wait("pod deleted", |api| api.get("pods", "ns", "lost").is_none().then_some(())).await;
-    agent.stop().await;
+    kubelet.stop().await;
     site.end().await;
 }

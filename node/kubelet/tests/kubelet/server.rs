@@ -44,7 +44,7 @@ async fn healthz(port: u16, client: ClientConfig) -> String {
 #[tokio::test]
 async fn unauthenticated_connections_do_not_keep_the_api_server_out() {
     let (site, api, (server, [administrator, stranger])) = (Site::start().await, Api::new(), tls());
-    let agent = site.agent_with(&api, |options| (options.tls, options.kubelet_port) = (Some(server.into()), 0));
+    let kubelet = site.kubelet_with(&api, |options| (options.tls, options.kubelet_port) = (Some(server.into()), 0));
     let port =
         |api: &Api| api.get("nodes", "", "node")?["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].as_u64();
     let port = u16::try_from(api.wait("the node's port", port).await).unwrap();
@@ -56,6 +56,6 @@ async fn unauthenticated_connections_do_not_keep_the_api_server_out() {
     assert!(healthz(port, stranger).await.starts_with("HTTP/1.1 401"));
     let evicted = "skep_limit_refusals_total{limit=\"kubelet_connections\",reason=\"evicted\"}";
     assert!(skep_telemetry::Registry::global().encode().contains(evicted));
-    agent.stop().await;
+    kubelet.stop().await;
     site.end().await;
 }

@@ -62,7 +62,7 @@ fn claim(volume: &str, claim: &str, read_only: bool) -> Value {
 async fn what_pods_write_to_claims_stays() {
     let site = Site::start().await;
     let (api, root) = (Api::new(), site.root());
-    let agent = site.agent(&api);
+    let kubelet = site.kubelet(&api);
     let dir = |name: &str| -> PathBuf {
         let dir = site.dir.path().join("data").join(name);
         std::fs::create_dir_all(&dir).unwrap();
@@ -107,14 +107,14 @@ async fn what_pods_write_to_claims_stays() {
     let read = "cat /host/file /local/file /disk/file; busybox dd if=/dev/raw bs=2 count=1 2> /tmp/dd";
     api.put("pods", pod("stays", "while :; do sleep 0.1; done", &more));
     api.wait("it runs", |api| api.get("pods", "ns", "stays").filter(|pod| pod["status"]["phase"] == "Running")).await;
-    agent.stop().await;
-    let agent = site.agent(&api);
+    kubelet.stop().await;
+    let kubelet = site.kubelet(&api);
     begin_delete(&api, "stays");
     api.wait("it is gone", |api| api.get("pods", "ns", "stays").is_none().then_some(())).await;
     assert_eq!(run(&api, &root, "reader", read, &more).await, "a\nb\nc\nd");
     assert!(!std::fs::read_to_string("/proc/self/mountinfo").unwrap().contains(&disk.0));
 
-    agent.stop().await;
+    kubelet.stop().await;
     site.end().await;
 }
 
@@ -122,7 +122,7 @@ async fn what_pods_write_to_claims_stays() {
 async fn an_event_says_why_a_claim_cannot_be_mounted() {
     let site = Site::start().await;
     let api = Api::new();
-    let agent = site.agent(&api);
+    let kubelet = site.kubelet(&api);
     add_claim(&api, "nowhere", json!({"local": {"path": "/no/such/path"}}));
     add_claim(&api, "raw", json!({"local": {"path": "/tmp"}, "volumeMode": "Block"}));
     api.put("persistentvolumeclaims", json!({"metadata": {"namespace": "ns", "name": "pending"}, "spec": {}}));
@@ -151,7 +151,7 @@ async fn an_event_says_why_a_claim_cannot_be_mounted() {
         api.put("persistentvolumeclaims", json!({"metadata": metadata, "spec": {}}));
         told(name, &set_up(&format!("error processing PVC ns/{name}: PVC {why}"))).await;
     }
-    agent.stop().await;
+    kubelet.stop().await;
     site.end().await;
 }
 
@@ -159,7 +159,7 @@ async fn an_event_says_why_a_claim_cannot_be_mounted() {
 async fn no_container_starts_without_its_image_volume() {
     let site = Site::start().await;
     let api = Api::new();
-    let agent = site.agent(&api);
+    let kubelet = site.kubelet(&api);
     let volumes = json!([{"name": "data", "image": {"reference": "missing:1", "pullPolicy": "Never"}}]);
     let mounts = json!([{"name": "data", "mountPath": "/data"}]);
     let more = json!({"container": {"volumeMounts": mounts}, "spec": {"volumes": volumes}});
@@ -180,6 +180,6 @@ async fn no_container_starts_without_its_image_volume() {
             && event["count"].as_u64() > Some(1)
     };
     api.wait("the mount fails again", |api| api.find("events", is_repeated)).await;
-    agent.stop().await;
+    kubelet.stop().await;
     site.end().await;
 }

@@ -225,7 +225,7 @@ fn context(
         host: machine.host(memory),
         host_dns: HostDns::parse(&resolv),
         drivers: Drivers::default(),
-        sockets: Sockets::open(&options.root_dir).context("open the agent's directory")?,
+        sockets: Sockets::open(&options.root_dir).context("open the kubelet's directory")?,
         devices: Devices::open(&options).context("read device allocations")?,
         id_ranges: IdRanges::open(&options.root_dir).context("read user ID allocations")?,
         creating: Locks::default(),
