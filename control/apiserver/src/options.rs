@@ -159,7 +159,7 @@ pub enum Error {
     Override {
         /// The resource, as it was given.
         resource: String,
-        /// What would be right.
+        /// A description of the valid values.
         reason: String,
     },
     /// A default object could not be created.

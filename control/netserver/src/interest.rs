@@ -49,7 +49,7 @@ pub(crate) struct PolicyRecord {
     pub(crate) subject_nodes: Vec<NodeId>,
 }
 
-/// What a change means for a node.
+/// The effect of a change on a node.
 #[derive(Clone, Debug)]
 pub(crate) enum Effect {
     /// This pod has changed, or may have entered or left the node's view.

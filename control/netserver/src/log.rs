@@ -41,7 +41,7 @@ struct Change {
     seen: Instant,
 }
 
-/// What brings a node to the head of the log.
+/// The changes that bring a node to the head of the log.
 #[derive(Default)]
 pub(crate) struct Delta {
     pub(crate) entries: Vec<Bytes>,

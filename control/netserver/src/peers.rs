@@ -31,7 +31,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The nodes that follow a server.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
-    /// It is in force on all `nodes` that are not `behind`.
+    /// The revision in force on all `nodes` that are not `behind`.
     pub(crate) revision: u64,
     /// The slowest nodes with their revisions, so that they do not hide the others' progress.
     pub(crate) behind: Vec<(NodeId, u64)>,

@@ -52,7 +52,7 @@ pub(crate) const SOURCES: [FeedSource; 10] = [
     FeedSource { prefix: "kube-system/", ..source("coordination.k8s.io", "v1", "leases") },
 ];
 
-/// What nodes learn of a server's settings.
+/// The server settings that are sent to nodes.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
     /// The TCP ports of the API and the store, which no NodeNetworkPolicy closes.

@@ -35,11 +35,11 @@ pub(crate) enum Request {
 pub(crate) enum Appended {
     /// The member has all entries.
     Success,
-    /// It has those up to this one.
+    /// The follower has the entries up to this one.
     PartialSuccess(Option<LogId>),
-    /// It lacks the entry before them.
+    /// The follower lacks the preceding entry.
     Conflict,
-    /// It has a higher vote.
+    /// The follower has a higher vote.
     HigherVote(Vote),
 }
 

@@ -49,7 +49,7 @@ pub(crate) enum Exit {
     Tunnel,
 }
 
-/// What a program has done to the current packet, besides rewriting it.
+/// The actions of a program on the current packet, besides rewriting it.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct Trace {

@@ -1,6 +1,6 @@
 //! The flow history: one entry for all connections from an address to a port, and one for each kind
-//! of refusal or drop. A repetition costs one lookup, and nothing reads it until somebody asks (ADR
-//! 322).
+//! of refusal or drop. A repetition costs one lookup, or two for a UDP or SCTP request. The map is
+//! read only on demand (ADR 322).
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_ktime_get_coarse_ns};
 use skep_abi::{

@@ -90,7 +90,7 @@ pub struct Invalid {
     pub annotation: &'static str,
     /// Its value, or the invalid part.
     pub value: String,
-    /// What would be valid, as `must ...`.
+    /// The valid values, as `must ...`.
     pub detail: String,
 }
 
@@ -145,7 +145,7 @@ fn parse_slow_start(value: &str, algorithm: Algorithm) -> Result<u32, Invalid> {
 /// Parses the value of [`WEIGHT`].
 ///
 /// # Errors
-/// It is not an integer from 1 to 1000.
+/// The value is not an integer from 1 to 1000.
 pub fn parse_weight(value: &str) -> Result<u16, Invalid> {
     let detail = || format!("must be an integer from 1 to {WEIGHT_MAX}; the default is {WEIGHT_DEFAULT}");
     let weight = value.parse().ok().filter(|weight| (1..=WEIGHT_MAX).contains(weight));

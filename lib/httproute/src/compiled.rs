@@ -14,7 +14,7 @@ use crate::part::{Part, Rule};
 pub struct Compiled<T> {
     /// The source.
     pub part: Part,
-    /// What the proxy keeps for the part.
+    /// The proxy's state for the part.
     pub state: T,
     /// Why entries were skipped. The control plane validates parts, so that happens only with a
     /// part from another release.

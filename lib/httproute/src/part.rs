@@ -62,7 +62,7 @@ pub struct Part {
     /// The settings of its listeners.
     #[serde(skip_serializing_if = "is_default")]
     pub frontend: Frontend,
-    /// What applies to the requests of all its rules.
+    /// The policy for the requests of all its rules.
     #[serde(skip_serializing_if = "is_default")]
     pub policy: Policy,
     /// Whether its Ingress keeps some clients out. Then no other rule may get its requests.
@@ -118,7 +118,7 @@ pub struct Frontend {
     pub edge: Edge,
     /// For HTTPS listeners. A port is in at most one.
     pub validations: Vec<ClientValidation>,
-    /// What the proxy presents to backends. It has no hosts.
+    /// The certificate that the proxy presents to backends. It has no hosts.
     pub client_certificate: Option<Certificate>,
 }
 
@@ -163,7 +163,7 @@ pub struct Listener {
     pub owner: String,
 }
 
-/// What a listener does with a connection.
+/// A listener's mode of handling connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Mode {
     /// Routes each request.

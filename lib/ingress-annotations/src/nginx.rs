@@ -67,7 +67,7 @@ pub struct Cors {
     pub max_age: Option<u32>,
 }
 
-/// What becomes of an annotation.
+/// The result of checking one annotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// Its key.
@@ -82,7 +82,7 @@ pub struct Finding {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// It works.
+    /// The annotation is supported.
     Served,
     /// The Ingress is served without it.
     Ignored,

@@ -1,4 +1,4 @@
-//! What the proxy does with the requests of one Ingress or route, besides routing them.
+//! The request processing of one Ingress or route, other than routing.
 
 use std::time::Duration;
 

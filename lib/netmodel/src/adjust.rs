@@ -1,4 +1,4 @@
-//! What one node changes about a service's backends: it ejects those that fail, and lowers the
+//! One node's adjustments to a service's backends: it ejects those that fail, and lowers the
 //! weights of new ones.
 
 use std::collections::{BTreeMap, BTreeSet};

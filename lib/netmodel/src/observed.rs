@@ -36,7 +36,7 @@ pub struct Connection {
     pub domain: Option<String>,
 }
 
-/// What an address belongs to, as the reporting node sees it.
+/// The owner of an address, as the reporting node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Owner {
     /// A pod of any node.

@@ -182,9 +182,9 @@ pub enum BackendState {
 /// Why a backend is ejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub enum Ejection {
-    /// It refuses connections.
+    /// The backend refuses connections.
     Refused,
-    /// It does not answer, but other backends do.
+    /// The backend does not answer, but other backends do.
     Unanswered,
     /// Its node does not answer, but other nodes do.
     Unreachable,

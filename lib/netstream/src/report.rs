@@ -81,15 +81,15 @@ pub struct NodeLag {
 /// Whether a node takes part, and has the last change. Sorted from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum NodeState {
-    /// It is Ready, and follows no server's stream. Pods wait for it.
+    /// The node is Ready, and follows no server's stream. Pods wait for it.
     Disconnected,
-    /// It has not acknowledged the last change yet.
+    /// The node has not acknowledged the last change yet.
     Behind,
-    /// It is not Ready. Pods do not wait for it.
+    /// The node is not Ready. Pods do not wait for it.
     NotReady,
-    /// It runs an older version of Skep, or another kubelet. Pods do not wait for it.
+    /// The node runs an older version of Skep, or another kubelet. Pods do not wait for it.
     Unsupported,
-    /// It has the last change.
+    /// The node has the last change.
     Current,
 }
 
@@ -117,6 +117,6 @@ pub struct HistoryEntry {
     pub object: String,
     /// The field manager. Empty for a deletion, which has none.
     pub manager: String,
-    /// What changed.
+    /// A description of the change.
     pub change: String,
 }

@@ -4,11 +4,11 @@
 //! after each failure. It reads the prefixes from a `watch` channel and sends what differs from
 //! those that the router has, so it has no queue.
 //!
-//! It speaks IPv4 and IPv6 unicast (RFC 4760), AS numbers of four octets (RFC 6793), communities
+//! The speaker supports IPv4 and IPv6 unicast (RFC 4760), 4-octet ASNs (RFC 6793), communities
 //! (RFC 1997, RFC 8092), TCP MD5 signatures (RFC 2385) and graceful restart (RFC 4724).
 //!
-//! It never listens, so it can share a host with a routing daemon and has no connection collisions
-//! to resolve.
+//! The speaker never listens, so it can share a host with a routing daemon and has no connection
+//! collisions to resolve.
 //!
 //! A [`BfdSession`] (RFC 5880, RFC 5881) is one thread, so that a busy runtime cannot delay its
 //! packets. `watch` channels carry its orders and its status. It only lets the router detect a dead

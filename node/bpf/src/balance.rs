@@ -35,7 +35,7 @@ pub enum Location {
 pub struct Open {
     /// All of them.
     pub all: u32,
-    /// Those that count in `CONNECTIONS`: they were opened with least connections.
+    /// Connections that count in `CONNECTIONS`: they were opened with least connections.
     pub counted: u32,
 }
 

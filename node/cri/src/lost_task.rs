@@ -14,7 +14,7 @@ impl Client {
     /// Removes a container, also if CRI has lost its task.
     ///
     /// # Errors
-    /// Those of `RemoveContainer`. While a killed task is still exiting, a later call succeeds.
+    /// `RemoveContainer` failed. If a killed task is still exiting, a later call succeeds.
     pub async fn remove_container_and_task(&self, id: &str) -> Result<(), Error> {
         let remove = || self.remove_container(RemoveContainerRequest { container_id: id.to_owned() });
         match remove().await {

@@ -32,7 +32,7 @@ const ZONE: [u8; 1] = *b"Z";
 /// The timeout for each read and write. A running server that exceeds it is killed.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a server gets from its predecessor.
+/// The state that a server gets from its predecessor.
 #[derive(Default)]
 pub(crate) struct Inheritance {
     /// A UDP and a TCP socket for each interface and address.

@@ -75,7 +75,7 @@ enum Probe {
     Unknown,
 }
 
-/// What is known about a backend that is silent.
+/// Observations of a backend that does not answer.
 #[derive(Clone, Copy, Debug, Default)]
 struct Evidence {
     /// Whether it is on this node, whose probes no policy drops.

@@ -63,7 +63,7 @@ impl FlowExport {
     /// Parses `HOST:PORT` or `http://HOST:PORT`.
     ///
     /// # Errors
-    /// It is neither.
+    /// The text has neither form.
     pub fn parse_collector(text: &str) -> Result<Endpoint, String> {
         let endpoint = Endpoint::from_shared(format!("http://{}", text.trim_start_matches("http://"))).ok();
         let endpoint = endpoint.filter(|it| it.uri().port().is_some() && it.uri().path() == "/");

@@ -26,7 +26,7 @@ static REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 static CLIENT_VERIFY: HeaderName = HeaderName::from_static("ssl-client-verify");
 static CLIENT_SUBJECT: HeaderName = HeaderName::from_static("ssl-client-subject-dn");
 
-/// What the proxy believes about a request's sender.
+/// A request's sender, as far as the proxy trusts its headers.
 pub(crate) struct Sender {
     pub(crate) address: IpAddr,
     /// `http` or `https`.

@@ -35,7 +35,7 @@ pub(crate) struct Sockets {
     turn: usize,
 }
 
-/// What the connections of a listening socket share in one worker.
+/// The state that the connections of a listening socket share in one worker.
 pub(crate) struct Port {
     pub(crate) proxy: &'static Proxy,
     pub(crate) worker: &'static Worker,

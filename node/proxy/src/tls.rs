@@ -34,7 +34,7 @@ pub(crate) struct Configs {
     plain: Option<Frontend>,
     validating: Vec<Option<Frontend>>,
     backends: Vec<Option<Arc<ClientConfig>>>,
-    /// What the part's listeners present to backends.
+    /// The certificate that the part's listeners present to backends.
     pub(crate) client_certificate: Option<Arc<SingleCertAndKey>>,
 }
 

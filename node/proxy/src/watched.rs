@@ -22,7 +22,7 @@ const AHEAD_BYTES_MAX: usize = 4 << 10;
 pub(crate) struct Watched<S> {
     stream: S,
     connection: Arc<Connection>,
-    /// What was read while looking for the end.
+    /// Bytes read while looking for the end.
     ahead: Vec<u8>,
     linger: Option<Pin<Box<Sleep>>>,
 }

@@ -148,7 +148,7 @@ async fn start_bare(cri: &skep_cri::Client, count: usize) -> Result<Duration> {
     Ok(took)
 }
 
-/// What any kubelet asks of the runtime: a cgroup for the pod, a log, a PID namespace for the
+/// Any kubelet's CRI configuration: a cgroup for the pod, a log, a PID namespace for the
 /// container, masked paths, a hosts file and a termination message.
 fn bare_configs(name: &str, dir: &Path, cgroup: &str) -> Result<(v1::PodSandboxConfig, v1::ContainerConfig)> {
     let dir = dir.join(name);

@@ -1,7 +1,7 @@
 //! Time until Services are in the kernel: `sync [SERVICES [ENDPOINTS]]`. Prints results as JSON
 //! lines.
 //!
-//! It measures all Services at once, with and without the model, and then changes of single
+//! Measures all Services at once, with and without the model, and then changes of single
 //! endpoints. It also compares `connect()` through one of many Services with `connect()` through a
 //! single one.
 

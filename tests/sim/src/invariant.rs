@@ -42,7 +42,7 @@ pub(crate) struct Invariants {
 
 #[derive(Default)]
 struct Checked {
-    /// What was checked of each member: its start, and its state then.
+    /// The start and the state of each member at its last check.
     members: BTreeMap<NodeId, (u32, MemberState)>,
     logs: Logs,
     applied: Applied,

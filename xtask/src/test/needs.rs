@@ -1,4 +1,4 @@
-//! What tests need from the host. A test whose need is not met fails when it runs, so it is
+//! The tests' host requirements. A test whose need is not met fails when it runs, so it is
 //! filtered out, which nextest reports as skipped.
 
 use std::path::Path;

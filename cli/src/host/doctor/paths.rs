@@ -25,7 +25,7 @@ const USE_VXLAN: &str = "set node.routing to vxlan on all nodes, and run `skep r
 
 pub(super) type Probe<'a> = Box<dyn FnOnce() -> Check + Send + 'a>;
 
-/// What the probes share.
+/// The state that the probes share.
 pub(super) struct Exam<'a> {
     machine: &'a Machine,
     options: &'a Options,

@@ -29,7 +29,7 @@ pub(super) struct Host {
     pub(super) has_server: bool,
     /// The name of its Node.
     pub(super) node: Option<String>,
-    /// What its Node reports as `/etc/machine-id`.
+    /// The `/etc/machine-id` that its Node reports.
     pub(super) machine_id: Option<String>,
 }
 

@@ -61,7 +61,7 @@ struct Followed {
     objects: HashMap<Box<str>, Arc<Cached>>,
 }
 
-/// What is read from a resource under the cache's lock.
+/// The data read from a resource under the cache's lock.
 enum Read {
     Changes(Vec<(EventKind, Arc<Cached>)>),
     All(Vec<Arc<Cached>>),

@@ -1,4 +1,4 @@
-//! What kube-prometheus expects of the control plane: targets, endpoints and metrics.
+//! The targets, endpoints and metrics that kube-prometheus expects of the control plane.
 
 use std::net::{Ipv4Addr, TcpListener};
 

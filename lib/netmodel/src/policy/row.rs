@@ -56,7 +56,7 @@ pub struct RowKey {
 /// A tier of policies, from the last to the first that is evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub enum Tier {
-    /// What happens to traffic that no rule matches.
+    /// The verdict for traffic that no rule matches.
     Default,
     /// ClusterNetworkPolicies for pods that no NetworkPolicy isolates.
     Baseline,
@@ -66,7 +66,7 @@ pub enum Tier {
     Admin,
 }
 
-/// What a rule does with the traffic that it matches.
+/// A rule's action on the traffic that it matches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub enum Action {
     /// Allows it.

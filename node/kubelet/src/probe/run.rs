@@ -25,7 +25,7 @@ pub(crate) fn output(answer: &v1::ExecSyncResponse) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// What a probe found. The texts are for events.
+/// A probe's result. The texts are for events.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Success,

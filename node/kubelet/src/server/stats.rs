@@ -41,7 +41,7 @@ pub(super) async fn health(State(server): State<Server>) -> Result<&'static str,
     if check_health(&server) { Ok("ok") } else { Err(super::internal(report)) }
 }
 
-/// It runs the checks itself, because nothing else may probe this process.
+/// Runs the health checks itself, because nothing else may probe this process.
 pub(super) async fn slis(State(server): State<Server>) -> impl IntoResponse {
     check_health(&server);
     (TEXT, Component::Node.slis())

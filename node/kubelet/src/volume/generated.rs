@@ -25,7 +25,7 @@ const POD_VOLUME_FILES_BYTES_MAX: usize = 64 << 20;
 /// The payloads of all pods that may be in memory at once.
 static PAYLOADS: Semaphore = Semaphore::const_new(4);
 
-/// What the generated volumes of a pod use. They take turns, so that only one payload is in memory.
+/// Space used by a pod's generated volumes. They take turns, so that only one payload is in memory.
 #[derive(Default)]
 pub(super) struct Space(Mutex<Option<Used>>);
 

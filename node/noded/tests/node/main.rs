@@ -206,7 +206,7 @@ async fn dispatched(cri: &Client, from: &pod::Pod) {
     assert!(text.ends_with("from-a\n"), "{text}");
 }
 
-/// What the command line shows about the node.
+/// Checks what the CLI shows about the node.
 async fn shown(place: &Place) {
     let mut client = skep_observe::connect(&place.socket()).await.unwrap();
     let services = services(place).await;

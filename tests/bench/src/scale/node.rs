@@ -27,7 +27,7 @@ const RENEWAL: Duration = Duration::from_secs(10);
 /// The bounds of the backoff after a failed renewal, as on a real node.
 const RETRY_MIN: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(7);
-/// What each node of Skep 0.2 watches, beside the pods.
+/// The resources that each node of Skep 0.2 watches, besides pods.
 const WATCHED: [&str; 5] = [
     "/api/v1/services",
     "/apis/discovery.k8s.io/v1/endpointslices",

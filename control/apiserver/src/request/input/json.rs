@@ -1,4 +1,4 @@
-//! What Go's `encoding/json` makes of text and numbers that `serde_json` reads differently.
+//! Go's `encoding/json` behaviour for text and numbers that `serde_json` reads differently.
 
 use serde_json::Value;
 
