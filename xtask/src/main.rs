@@ -60,7 +60,7 @@ enum Verb {
     Vm(vm::Args),
     /// Remove all clusters on this machine, after a killed `up` or `demo` or an interrupted `test`.
     Clean,
-    /// Run kubectl against the cluster of `./x up`.
+    /// Run kubectl against the cluster of `./x up`, or the local one that $KUBECONFIG names.
     #[command(disable_help_flag = true)]
     Kubectl(kubectl::Args),
     /// Run all tests, or filter them by package or name.
