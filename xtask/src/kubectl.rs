@@ -35,8 +35,8 @@ pub(crate) fn path() -> Result<PathBuf> {
     Ok(tools::KUBECTL.directory()?.join("kubectl"))
 }
 
-/// Returns `exported` if it is a local cluster's kubeconfig, and otherwise that of `./x up`, so that
-/// a command for a development cluster never reaches a remote one.
+/// Returns `exported` if it is a local cluster's kubeconfig, and otherwise that of `./x up`, so
+/// that a command for a development cluster never reaches a remote one.
 fn kubeconfig(exported: Option<PathBuf>) -> PathBuf {
     exported.filter(|path| path.starts_with(cluster::state_dir(""))).unwrap_or_else(|| cluster::kubeconfig(UP))
 }

@@ -1,5 +1,6 @@
 //! Third-party tools: downloaded once and cached. Their versions are pinned, or those of the host's
-//! Debian release. Clients come from PyPI, and are verified against the checksums next to the tests.
+//! Debian release. Clients come from PyPI, and are verified against the checksums next to the
+//! tests.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};

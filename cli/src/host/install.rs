@@ -18,8 +18,8 @@ use super::{
     BINARY, DIR, Machine, OWN_BINARY, RECORD, Record, USER, is_installed_binary, lock, open, output, user_exists, write,
 };
 use super::{firewall, interfaces};
-use crate::health::NODE_HEALTH;
 use crate::config::{self, Config};
+use crate::health::NODE_HEALTH;
 
 /// The sysctls that a node changes, relative to `/proc/sys/net`.
 const SYSCTLS: [&str; 5] = [

@@ -54,7 +54,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::membership::Membership;
-use self::pki::{CertificateAuthority, Ca, Pki};
+use self::pki::{Ca, CertificateAuthority, Pki};
 use self::rotation::Rotation;
 use self::signer::{RequestSigner, SecretTokens};
 use self::site::SkepSite;
@@ -404,7 +404,11 @@ async fn start_api(
     ApiServer::start(api, Arc::new(Registry::builtin()), store).await.context("start the API server")
 }
 
-fn serving_tls(options: &Options, authority: &Arc<CertificateAuthority>, listeners: &[TcpListener]) -> Result<ServerTls> {
+fn serving_tls(
+    options: &Options,
+    authority: &Arc<CertificateAuthority>,
+    listeners: &[TcpListener],
+) -> Result<ServerTls> {
     let mut addresses = vec![options.advertise.ip(), IpAddr::from([127, 0, 0, 1])];
     // The Service `kubernetes` has the first address of the range.
     addresses.extend(options.service_cidrs.iter().filter_map(skep_apiserver::own_address));

@@ -24,7 +24,6 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
-mod startup;
 mod allocation;
 mod budget;
 mod clock;
@@ -50,6 +49,7 @@ mod quantity;
 mod rotation;
 mod server;
 mod shutdown;
+mod startup;
 mod state_file;
 mod stats;
 mod userns;
@@ -57,11 +57,11 @@ mod usual_paths;
 mod volume;
 mod watches;
 
-pub use startup::{register, run, run_with};
 pub use eviction::{Amount, EvictionOptions, Signal, Threshold, ThresholdError};
 pub use node::PodCidrTaken;
 pub use options::{CheckPod, CredentialProviders, ExternalCloud, Options, Reserved, ResourceOptions, SecurityOptions};
 pub use shutdown::Shutdown;
+pub use startup::{register, run, run_with};
 pub use watches::Watches;
 
 /// An error and its sources, on one line.

@@ -13,7 +13,7 @@ use rcgen::KeyPair;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::{CertificateAuthority, Ca, certificates, read_if_present, write_private};
+use super::{Ca, CertificateAuthority, certificates, read_if_present, write_private};
 
 pub(crate) const ROTATION_FILE: &str = "rotation.json";
 const TOKEN_KEY_FILE: &str = "sa.key";
@@ -114,7 +114,8 @@ impl Pki {
         if let Some(opened) = state.opened.get(&ca) {
             return Ok(Arc::clone(opened));
         }
-        let opened = Arc::new(CertificateAuthority::open(&self.dir, ca, new_key, state.rotation.other(&ca.certificate_file()))?);
+        let opened =
+            Arc::new(CertificateAuthority::open(&self.dir, ca, new_key, state.rotation.other(&ca.certificate_file()))?);
         state.opened.insert(ca, Arc::clone(&opened));
         Ok(opened)
     }
