@@ -60,7 +60,7 @@ pub(crate) fn run(Args { verb: Verb::Check(args) }: &Args) -> Result<ExitCode> {
         let objects = read_objects(file).with_context(|| format!("read {}", file.display()))?;
         for object in objects.into_iter().filter(|object| object["kind"] == "Ingress") {
             let what = format!("read Ingress {} in {}", object["metadata"]["name"], file.display());
-            rows.extend(check(&serde_json::from_value(object).context(what)?));
+            rows.extend(check(&skep_codec::from_value(object).context(what)?));
         }
     }
     ensure!(!rows.is_empty(), "no object has the kind Ingress");
@@ -108,7 +108,8 @@ fn describe(rows: &[Row]) -> Text {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -28,15 +28,16 @@ mod uplink;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use tikv_jemallocator::Jemalloc;
 
 /// The allocator for the whole process, including C++. Writes spent a third of their time in
 /// glibc's allocator, which also returned little memory to the kernel.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
-static ALLOCATOR: Jemalloc = Jemalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Returns free memory to the kernel after 250 ms. With the default of ten seconds, temporary
 /// allocations from startup count as in use.
+#[cfg(feature = "jemalloc")]
 #[unsafe(export_name = "malloc_conf")]
 static ALLOCATOR_OPTIONS: &[u8; 36] = b"dirty_decay_ms:250,muzzy_decay_ms:0\0";
 

@@ -231,8 +231,8 @@ impl Service {
 
     /// As [`Service::object`] and [`Service::slices`], typed as watches deliver them.
     pub(crate) fn typed(&self) -> serde_json::Result<(ServiceObject, Vec<EndpointSlice>)> {
-        let slices = self.slices().into_iter().map(serde_json::from_value).collect::<Result<_, _>>()?;
-        Ok((serde_json::from_value(self.object())?, slices))
+        let slices = self.slices().into_iter().map(skep_codec::from_value).collect::<Result<_, _>>()?;
+        Ok((skep_codec::from_value(self.object())?, slices))
     }
 }
 

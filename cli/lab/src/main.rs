@@ -35,15 +35,16 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Parser as _;
 use skep_benchmark::{Results, Verdict, compare, overview, table, write_report};
 use skep_lab_args::{Args, Detail, FailOn, Output, Subject, Verb};
-use tikv_jemallocator::Jemalloc;
 
 use crate::cluster::pod::{DIRECT, SERVICE};
 
 /// The allocator of `skep`, because the lab measures the daemon's code in its own process.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
-static ALLOCATOR: Jemalloc = Jemalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The same options as in `skep`.
+#[cfg(feature = "jemalloc")]
 #[unsafe(export_name = "malloc_conf")]
 static ALLOCATOR_OPTIONS: &[u8; 36] = b"dirty_decay_ms:250,muzzy_decay_ms:0\0";
 

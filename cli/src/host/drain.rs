@@ -92,7 +92,7 @@ mod tests {
             (json!({"metadata": {}, "status": {"phase": "Succeeded"}}), (false, false)),
             (json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": "a"}}}), (false, false)),
         ] {
-            let decoded = serde_json::from_value(pod.clone()).unwrap();
+            let decoded = skep_codec::from_value(pod.clone()).unwrap();
             assert_eq!((must_leave(&decoded), is_replaced(&decoded)), expected, "{pod}");
         }
     }

@@ -267,7 +267,7 @@ mod tests {
         let node = |name: &str, ready: &str, version: &str| -> core::Node {
             let info = json!({"kubeletVersion": format!("v1.37.0+skep.{version}")});
             let status = json!({"conditions": [{"type": "Ready", "status": ready}], "nodeInfo": info});
-            serde_json::from_value(json!({"metadata": {"name": name}, "status": status})).unwrap()
+            skep_codec::from_value(json!({"metadata": {"name": name}, "status": status})).unwrap()
         };
         let judge = |second| nodes(&[node("a", "True", "0.2.0"), second], "v1.37.0+skep.0.2.0").detail;
         assert_eq!(judge(node("b", "True", "0.2.0")), "2 of 2 are ready");

@@ -201,7 +201,7 @@ mod tests {
     }
 
     fn matched(matches: Value, request: &Request) -> Option<String> {
-        let matcher = Matcher::of_policy(&serde_json::from_value(matches).unwrap());
+        let matcher = Matcher::of_policy(&skep_codec::from_value(matches).unwrap());
         let labels = |key: &str| LabelMap::from([(key.to_owned(), "b".to_owned())]);
         let (new, old, namespace) = (labels("a"), labels("old"), labels("space"));
         let namespace = Some(&namespace).filter(|_| !request.namespace.is_empty());

@@ -106,14 +106,14 @@ mod tests {
         let rule = json!({"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["*"], "resources": [resource]});
         let spec = json!({"matchConstraints": {"resourceRules": [rule]}});
         let object = json!({"metadata": {"name": name}, "spec": spec});
-        Some(ValidatingPolicy::new(serde_json::from_value(object).unwrap()))
+        Some(ValidatingPolicy::new(skep_codec::from_value(object).unwrap()))
     }
 
     fn binding(name: &str, policy: &str) -> Option<Binding> {
         let spec = json!({"policyName": policy, "validationActions": ["Deny"]});
         let object = json!({"metadata": {"name": name}, "spec": spec});
         Some(Binding::from(
-            serde_json::from_value::<k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicyBinding>(
+            skep_codec::from_value::<k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicyBinding>(
                 object,
             )
             .unwrap(),

@@ -82,7 +82,7 @@ impl Cluster for Fake {
 }
 
 fn decoded<T: DeserializeOwned>(name: &str, spec: Value) -> T {
-    serde_json::from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap()
+    skep_codec::from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap()
 }
 
 fn matches() -> Value {

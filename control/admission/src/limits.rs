@@ -207,11 +207,11 @@ mod tests {
     use super::*;
 
     fn range(items: Value) -> LimitRange {
-        serde_json::from_value(json!({"metadata": {"name": "r"}, "spec": {"limits": items}})).unwrap()
+        skep_codec::from_value(json!({"metadata": {"name": "r"}, "spec": {"limits": items}})).unwrap()
     }
 
     fn pod(containers: Value) -> Pod {
-        serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": {"containers": containers}})).unwrap()
+        skep_codec::from_value(json!({"metadata": {"name": "p"}, "spec": {"containers": containers}})).unwrap()
     }
 
     #[test]
@@ -281,7 +281,7 @@ mod tests {
         let range =
             range(json!([{"type": "PersistentVolumeClaim", "min": {"storage": "1Gi"}, "max": {"storage": "2Gi"}}]));
         let claim = |size: &str| -> PersistentVolumeClaim {
-            serde_json::from_value(json!({"metadata": {}, "spec": {"resources": {"requests": {"storage": size}}}}))
+            skep_codec::from_value(json!({"metadata": {}, "spec": {"resources": {"requests": {"storage": size}}}}))
                 .unwrap()
         };
         assert!(check_claim(&range, &claim("1536Mi")).is_empty());
@@ -298,8 +298,8 @@ mod tests {
     #[test]
     fn containers_times_entries_are_bounded() {
         let max: serde_json::Map<_, _> = (0..1020).map(|index| (format!("a.test/r{index}"), json!("1"))).collect();
-        let range = serde_json::from_value(json!({"spec": {"limits": [{"type": "Container", "max": max}]}})).unwrap();
-        let pod = |count| serde_json::from_value(json!({"spec": {"containers": vec![json!({}); count]}})).unwrap();
+        let range = skep_codec::from_value(json!({"spec": {"limits": [{"type": "Container", "max": max}]}})).unwrap();
+        let pod = |count| skep_codec::from_value(json!({"spec": {"containers": vec![json!({}); count]}})).unwrap();
         let ranges = [range];
         assert_eq!(check_size(&ranges, &pod(64)), Ok(()));
         assert!(check_size(&ranges, &pod(65)).unwrap_err().ends_with("may have only 64"));

@@ -26,7 +26,8 @@ pub fn shortage(spec: &PodSpec, allocatable: &BTreeMap<String, ApiQuantity>) -> 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

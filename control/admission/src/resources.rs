@@ -48,7 +48,7 @@ mod tests {
     #[test]
     fn init_containers_and_sidecars_are_added_as_they_run() {
         let of = |cpu: &str| json!({"requests": {"cpu": cpu}, "limits": {"cpu": cpu}});
-        let spec: PodSpec = serde_json::from_value(json!({
+        let spec: PodSpec = skep_codec::from_value(json!({
             "overhead": {"cpu": "10m", "memory": "1Mi"},
             "initContainers": [
                 {"name": "a", "resources": of("900m")},

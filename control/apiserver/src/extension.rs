@@ -182,7 +182,7 @@ impl ExtensionClients {
         if !(StatusCode::OK..=StatusCode::PARTIAL_CONTENT).contains(&code) {
             return Err(CallError::refused(code, &answer));
         }
-        serde_json::from_slice(&answer).map_err(CallError::Malformed)
+        skep_codec::from_slice(&answer).map_err(CallError::Malformed)
     }
 
     /// Tries another endpoint if a connection fails. A server that shuts down closes its

@@ -191,7 +191,7 @@ impl Cached {
 
     /// The decoded object, which is cached. For the few objects that many requests read.
     pub(crate) fn typed<T: DeserializeOwned + Send + Sync + 'static>(&self) -> Option<&T> {
-        let typed = self.derived.get_or_init(|| Box::new(serde_json::from_slice::<T>(self.bytes()).ok()));
+        let typed = self.derived.get_or_init(|| Box::new(skep_codec::from_slice::<T>(self.bytes()).ok()));
         typed.downcast_ref::<Option<T>>()?.as_ref()
     }
 

@@ -186,7 +186,7 @@ mod tests {
         let validations: Vec<Value> = expressions.iter().map(|text| json!({"expression": text})).collect();
         let spec = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": validations,
             "paramKind": {"apiVersion": "v1", "kind": "ConfigMap"}});
-        let policy: ValidatingAdmissionPolicy = serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
+        let policy: ValidatingAdmissionPolicy = skep_codec::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
         let builtin = Registry::builtin();
         let find = |wanted: &Wanted| {
             let mut all = builtin.resources().iter();

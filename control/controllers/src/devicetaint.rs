@@ -259,7 +259,8 @@ impl Reconciler for Controller {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -10,7 +10,6 @@ use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use kube::api::DeleteParams;
-use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use crate::error::Error;
@@ -93,7 +92,7 @@ pub(crate) fn plan<W: Versioned>(
 
 /// The pod template of a revision.
 pub(crate) fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
-    PodTemplateSpec::deserialize(revision.data.0.get("spec")?.get("template")?).ok()
+    skep_codec::from_value(revision.data.0.get("spec")?.get("template")?.clone()).ok()
 }
 
 /// The value of [`REVISION`] of a pod, or empty.
@@ -171,7 +170,7 @@ impl Owned<ControllerRevision> {
 #[cfg(test)]
 pub(crate) mod tests {
     use k8s_openapi::api::apps::v1::DaemonSet;
-    use serde_json::from_value;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -249,7 +249,8 @@ impl<P: Provider> Reconciler for Controller<P> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value};
+    use serde_json::Value;
+    use skep_codec::from_value;
 
     use super::*;
 

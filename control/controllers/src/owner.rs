@@ -87,7 +87,7 @@ pub(crate) fn owners_patch(meta: &ObjectMeta, owners: &[OwnerReference]) -> Valu
 mod tests {
     use k8s_openapi::api::apps::v1::ReplicaSet;
     use k8s_openapi::api::core::v1::Pod;
-    use serde_json::from_value;
+    use skep_codec::from_value;
 
     use super::*;
 

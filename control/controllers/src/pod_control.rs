@@ -125,6 +125,6 @@ mod tests {
         assert_eq!(burst(&template(BURST_BYTES_MAX + 1), 500), 1);
         assert_eq!(pending_max(&Pod::default()), PENDING_PODS_MAX);
         let spec = serde_json::json!({"spec": {"resourceClaims": vec![serde_json::json!({"name": "a"}); 100]}});
-        assert_eq!(serde_json::from_value(spec).map(|pod| pending_max(&pod)).ok(), Some(PENDING_CLAIMS_MAX / 100));
+        assert_eq!(skep_codec::from_value(spec).map(|pod| pending_max(&pod)).ok(), Some(PENDING_CLAIMS_MAX / 100));
     }
 }

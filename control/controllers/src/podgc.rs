@@ -213,7 +213,8 @@ impl Controller {
 #[cfg(test)]
 mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-    use serde_json::{Value, from_value};
+    use serde_json::Value;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -172,7 +172,7 @@ impl<K: Protected> Reconciler for Controller<K> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::from_value;
+    use skep_codec::from_value;
 
     use super::*;
 

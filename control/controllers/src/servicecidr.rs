@@ -211,7 +211,7 @@ fn of_service(address: &IPAddress) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::from_value;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -185,7 +185,7 @@ mod tests {
         let definition = json!({"metadata": {"name": "as.example.com"}, "spec": {"group": "example.com", "scope": "Cluster",
             "names": {"kind": "A", "plural": "as"}, "versions": [],
             "conversion": {"strategy": "Webhook", "webhook": {"conversionReviewVersions": ["v2", "v1"]}}}});
-        let definition = serde_json::from_value(definition).unwrap();
+        let definition = skep_codec::from_value(definition).unwrap();
         let object = json!({"apiVersion": "example.com/v1", "kind": "A",
             "metadata": {"resourceVersion": "", "name": "a", "uid": "u", "labels": {"a": "b"}}, "old": 1});
         Conversion::new(&definition, "example.com/v2", vec![object], "x".to_owned()).unwrap()

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::*;
 
 fn definition(schema: &Value) -> Option<CustomResourceDefinition> {
-    serde_json::from_value(json!({
+    skep_codec::from_value(json!({
         "metadata": {"name": "foos.example.com", "uid": "u"},
         "spec": {
             "group": "example.com", "scope": "Namespaced",

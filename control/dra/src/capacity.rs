@@ -56,7 +56,8 @@ fn rounded(capacity: &DeviceCapacity, requested: Option<Quantity>) -> Option<Qua
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -155,7 +155,8 @@ fn covers_path(rule: &NonResourcePolicyRule, verb: &str, path: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -152,7 +152,7 @@ impl Record {
 
 /// The watch cache holds only objects that it has decoded itself.
 fn parse<T: DeserializeOwned>(json: Option<&Bytes>) -> Option<T> {
-    serde_json::from_slice(json?).ok()
+    skep_codec::from_slice(json?).ok()
 }
 
 fn node(mut node: Node, settings: &Settings) -> Option<(Encoded, (NodeRecord, NodePeer))> {

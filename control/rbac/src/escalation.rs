@@ -108,7 +108,8 @@ fn line(rule: &PolicyRule) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

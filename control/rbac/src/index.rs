@@ -291,7 +291,8 @@ impl Index {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -65,7 +65,8 @@ pub fn aggregate<'a>(roles: impl IntoIterator<Item = &'a ClusterRole>) -> Vec<Po
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -45,7 +45,7 @@ mod tests {
         let condition = |kind: &str, status: &str, reason: &str| -> Condition {
             let value = json!({"type": kind, "status": status, "reason": reason, "message": "",
                 "lastTransitionTime": "2024-01-01T00:00:00Z"});
-            serde_json::from_value(value).unwrap()
+            skep_codec::from_value(value).unwrap()
         };
         let text = |conditions: &[Condition]| -> Vec<String> {
             let mut errors = Errors::new();

@@ -157,7 +157,8 @@ fn other_key(class: &str) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
     use crate::pod_info::PodInfo;

@@ -50,7 +50,8 @@ pub(crate) fn check(pod: &PodInfo) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -152,7 +152,8 @@ fn requests(container: &Container) -> Option<&BTreeMap<String, ApiQuantity>> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -159,7 +159,8 @@ pub(crate) fn is_decided<'a>(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
     use skep_registry::available_volumes;
 
     use super::*;

@@ -9,7 +9,8 @@ mod reference;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
+use skep_codec::from_value;
 use skep_scheduler::{
     Budgets, Config, Cycle, Handle, Hints, PodInfo, Profile, Snapshot, default_plugins, explain, plan, plan_preemption,
 };

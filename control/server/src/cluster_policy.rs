@@ -4,7 +4,8 @@
 //! Nodes have a kind of their own, because upstream's definition would prune a subject `nodes`.
 
 use kube::{Api, Client};
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
+use skep_codec::from_value;
 
 use crate::definition::{define, list, list_by, number, object, one_of, port, selector, text, with};
 

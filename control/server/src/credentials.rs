@@ -11,7 +11,8 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::runtime::wait::await_condition;
 use kube::{Api, Client, ResourceExt as _};
-use serde_json::{from_value, json};
+use serde_json::json;
+use skep_codec::from_value;
 use skep_controllers::IssuedCertificate;
 use skep_https::{ISSUED_CERTIFICATES_PATH, REVOKED_SELECTOR, Revoked};
 use tokio::sync::watch;

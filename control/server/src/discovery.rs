@@ -48,7 +48,7 @@ async fn write_map(client: &Client, namespace: &str, name: &str, data: Value) ->
     }
     let map = ConfigMap {
         metadata: ObjectMeta { name: Some(name.to_owned()), ..ObjectMeta::default() },
-        data: serde_json::from_value(data).with_context(|| format!("the data of {name}"))?,
+        data: skep_codec::from_value(data).with_context(|| format!("the data of {name}"))?,
         ..ConfigMap::default()
     };
     api.create(&PostParams::default(), &map).await.with_context(|| format!("create {name}"))?;

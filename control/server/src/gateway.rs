@@ -9,7 +9,8 @@ use anyhow::{Context as _, Result};
 use k8s_openapi::api::networking::v1::IngressClass;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, PostParams};
 use kube::{Api, Client, ResourceExt as _};
-use serde_json::{from_value, json};
+use serde_json::json;
+use skep_codec::from_value;
 use skep_controllers::GATEWAY_CONTROLLER;
 
 use self::definitions::GROUP;

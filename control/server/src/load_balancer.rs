@@ -24,7 +24,7 @@ pub(crate) async fn publish(client: &Client) -> Result<()> {
         let spec = &mut definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"];
         let described = &mut spec["properties"]["nodeSelector"];
         *described = with(selector(), "description", described["description"].take());
-        definitions.push(serde_json::from_value(definition)?);
+        definitions.push(skep_codec::from_value(definition)?);
     }
     for definition in definitions {
         let created = Api::all(client.clone()).create(&PostParams::default(), &definition).await;

@@ -4,7 +4,8 @@ use anyhow::{Context as _, Result};
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass};
 use kube::api::PostParams;
 use kube::{Api, Client};
-use serde_json::{from_value, json};
+use serde_json::json;
+use skep_codec::from_value;
 use skep_controllers::LOCAL_VOLUME_DRIVER;
 
 /// Creates the class when the cluster has no CSIDriver of local volumes yet, i.e. once. So an

@@ -72,10 +72,10 @@ impl Json {
 
     pub(crate) fn decode<K: DeserializeOwned>(&self) -> serde_json::Result<K> {
         if self.managed.is_empty() {
-            return serde_json::from_slice(&self.object);
+            return skep_codec::from_slice(&self.object);
         }
         let (before, after) = (&self.object[..self.managed.start], &self.object[self.managed.end..]);
-        serde_json::from_slice(&[before, b"null", after].concat())
+        skep_codec::from_slice(&[before, b"null", after].concat())
     }
 }
 
@@ -302,7 +302,7 @@ async fn get(client: &Client, uri: String, accept: &str) -> Result<Body, WatchEr
     }
     let code = answer.status().as_u16();
     let why = answer.into_body().collect_bytes().await?;
-    let status = serde_json::from_slice::<Status>(&why).ok();
+    let status = skep_codec::from_slice::<Status>(&why).ok();
     Err(refused(code, status.map_or_else(|| code.to_string(), |status| status.message)))
 }
 

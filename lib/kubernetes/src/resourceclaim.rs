@@ -102,7 +102,8 @@ fn text(value: &Option<String>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -92,7 +92,8 @@ pub fn matches_map(selector: &BTreeMap<String, String>, labels: Option<&BTreeMap
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     fn node(name: &str, spec: Value, addresses: Value) -> Node {
-        serde_json::from_value(json!({
+        skep_codec::from_value(json!({
             "metadata": {"name": name}, "spec": spec, "status": {"addresses": addresses},
         }))
         .unwrap()

@@ -164,7 +164,7 @@ impl Streamed for Service {
     }
 
     fn from_value(value: &[u8], _: &str) -> Option<Self> {
-        let ServiceValue { labels, annotations, created, spec, status } = serde_json::from_slice(value).ok()?;
+        let ServiceValue { labels, annotations, created, spec, status } = skep_codec::from_slice(value).ok()?;
         let creation_timestamp = created.and_then(|seconds| jiff::Timestamp::from_second(seconds).ok()).map(Time);
         let (labels, annotations) = (Some(labels), Some(annotations));
         Some(Self {
@@ -345,7 +345,7 @@ fn encode_policy(spec: &impl Serialize, annotations: &BTreeMap<String, String>) 
 }
 
 fn decode_policy<S: DeserializeOwned>(value: &[u8]) -> Option<(ObjectMeta, S)> {
-    let PolicyValue { spec, audit } = serde_json::from_slice(value).ok()?;
+    let PolicyValue { spec, audit } = skep_codec::from_slice(value).ok()?;
     Some((ObjectMeta { annotations: audit.map(|it| [(AUDIT.to_owned(), it)].into()), ..Default::default() }, spec))
 }
 

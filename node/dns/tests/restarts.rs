@@ -148,7 +148,7 @@ impl Node {
 
     fn set_web(&self, server: &mut Process, address: &str) {
         let service = json!({"metadata": {"namespace": "shop", "name": "web"}, "spec": {"clusterIP": address}});
-        self.runtime.block_on(server.apply(Change::service(&serde_json::from_value(service).unwrap()))).unwrap();
+        self.runtime.block_on(server.apply(Change::service(&skep_codec::from_value(service).unwrap()))).unwrap();
         self.wait_for(WEB, &format!("NoError {address}"));
     }
 

@@ -99,7 +99,7 @@ async fn client(cluster: Value, user: Value) -> Result<Client, Error> {
 }
 
 async fn config(cluster: Value, user: Value) -> Result<Config, Error> {
-    let config: Kubeconfig = serde_json::from_value(json!({
+    let config: Kubeconfig = skep_codec::from_value(json!({
         "clusters": [{"name": "cluster", "cluster": cluster}],
         "users": [{"name": "user", "user": user}],
         "contexts": [{"name": "context", "context": {"cluster": "cluster", "user": "user"}}],

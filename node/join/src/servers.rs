@@ -309,7 +309,8 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for ConnectedBody
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

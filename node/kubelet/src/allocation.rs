@@ -295,7 +295,8 @@ impl Allocations {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
     use crate::config::resources_of;

@@ -68,7 +68,8 @@ fn ports_of(pod: &Pod) -> Vec<HostPort> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -75,7 +75,7 @@ pub(crate) fn containers(pod: &Pod) -> impl Iterator<Item = &k8s_openapi::api::c
 /// fields.
 pub(crate) fn ephemeral(spec: &k8s_openapi::api::core::v1::PodSpec) -> Vec<k8s_openapi::api::core::v1::Container> {
     let all = spec.ephemeral_containers.iter().flatten();
-    let as_container = |held| serde_json::from_value(serde_json::to_value(held).ok()?).ok();
+    let as_container = |held| skep_codec::from_value(serde_json::to_value(held).ok()?).ok();
     all.filter_map(as_container).collect()
 }
 

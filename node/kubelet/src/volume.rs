@@ -239,7 +239,7 @@ mod tests {
             "volumes": [{"name": "unused"}], "initContainers": mounts("init"), "ephemeralContainers": mounts("debug"),
             "containers": [{"name": "c", "volumeDevices": [{"name": "raw", "devicePath": "/dev/raw"}]}],
         });
-        let pod = serde_json::from_value(json!({"spec": spec})).unwrap();
+        let pod = skep_codec::from_value(json!({"spec": spec})).unwrap();
         assert_eq!(used_volumes(&pod), ["init", "debug", "raw"].into());
     }
 }

@@ -76,7 +76,7 @@ mod tests {
             "hostMac": "0a:68:0a:2a:00:05", "podMac": "0a:70:0a:2a:00:05", "mtu": 1500,
             "portMappings": [{"hostPort": 8080, "containerPort": 80, "protocol": "udp", "hostIP": "127.0.0.1"}],
         });
-        serde_json::from_value(json).unwrap()
+        skep_codec::from_value(json).unwrap()
     }
 
     #[tokio::test]

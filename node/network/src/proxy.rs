@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn a_node_that_is_about_to_go_takes_nothing_new() {
-        let node = |json| serde_json::from_value::<Node>(json).unwrap();
+        let node = |json| skep_codec::from_value::<Node>(json).unwrap();
         let plain = read(&node(serde_json::json!({"metadata": {"labels": {"topology.kubernetes.io/zone": "a"}}})));
         assert_eq!(plain, NodeState { zone: Some("a".to_owned()), eligible: true });
         let taint = serde_json::json!({"key": "ToBeDeletedByClusterAutoscaler", "effect": "NoSchedule"});

@@ -87,7 +87,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cni/ranges");
         assert!(load(&file).is_empty());
-        let node = |cidrs| serde_json::from_value::<Node>(json!({"spec": {"podCIDRs": cidrs}})).unwrap();
+        let node = |cidrs| skep_codec::from_value::<Node>(json!({"spec": {"podCIDRs": cidrs}})).unwrap();
         let both = ["10.42.3.0/24", "fd00:42:0:3::/64"];
         let kept = save(&node(json!(both)), &file).unwrap();
         assert_eq!(kept, both.map(|range| range.parse().unwrap()));

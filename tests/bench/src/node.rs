@@ -98,7 +98,7 @@ async fn start(pods: &Api<Pod>, node: &str, count: usize) -> Result<Duration> {
             "nodeName": node, "automountServiceAccountToken": false, "terminationGracePeriodSeconds": 1,
             "containers": [{"name": "c", "image": IMAGE}],
         });
-        let pod = serde_json::from_value(json!({"metadata": {"generateName": "p"}, "spec": spec}))?;
+        let pod = skep_codec::from_value(json!({"metadata": {"generateName": "p"}, "spec": spec}))?;
         anyhow::Ok(pods.create(&PostParams::default(), &pod).await?)
     }))
     .await?;

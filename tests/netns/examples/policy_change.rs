@@ -102,7 +102,7 @@ fn cluster_policy(number: usize, port: u16) -> ClusterNetworkPolicy {
     };
     let egress: Vec<_> = (0..RULES).map(rule).collect();
     let spec = json!({"tier": "Admin", "priority": number % 1_000, "subject": {"namespaces": {}}, "egress": egress});
-    serde_json::from_value(json!({"metadata": {"name": format!("c{number}")}, "spec": spec})).expect("a policy")
+    skep_codec::from_value(json!({"metadata": {"name": format!("c{number}")}, "spec": spec})).expect("a policy")
 }
 
 fn change(world: &World, model: &mut PolicyModel, with: impl FnOnce(&mut PolicyModel)) -> (Duration, usize) {
@@ -128,7 +128,7 @@ fn report(metric: &str, [pods, policies]: [usize; 2], changes: impl Iterator<Ite
 
 fn pod(number: usize) -> Pod {
     let address = Ipv4Addr::from(0x0a80_0000 + number as u32);
-    serde_json::from_value(json!({
+    skep_codec::from_value(json!({
         "metadata": {"namespace": format!("ns{}", number % NAMESPACES), "name": format!("p{number}"),
             "labels": {"app": format!("a{}", number / NAMESPACES % APPS), "tier": "t"}},
         "status": {"phase": "Running", "podIPs": [{"ip": address.to_string()}]},
@@ -138,7 +138,7 @@ fn pod(number: usize) -> Pod {
 
 fn policy(number: usize, port: u16) -> NetworkPolicy {
     let app = |at: usize| json!({"matchLabels": {"app": format!("a{}", at % APPS)}});
-    serde_json::from_value(json!({
+    skep_codec::from_value(json!({
         "metadata": {"namespace": format!("ns{}", number % NAMESPACES), "name": format!("n{number}")},
         "spec": {"podSelector": app(number / NAMESPACES), "policyTypes": ["Ingress", "Egress"],
             "ingress": [{"from": [{"podSelector": app(number / 7), "namespaceSelector": {}}], "ports": [{"port": port}]}],

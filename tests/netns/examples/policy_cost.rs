@@ -15,9 +15,10 @@ use anyhow::{Result, ensure};
 use etherparse::{PacketBuilder, TcpHeader};
 use nix::sched::sched_yield;
 use nix::sys::socket::{setsockopt, sockopt::Linger};
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
 use skep_benchmark::{Row, Unit};
 use skep_bpf::EndpointSpec;
+use skep_codec::from_value;
 use skep_netmodel::PolicyModel;
 use skep_netns::{Cluster, Setup, take_cpu};
 

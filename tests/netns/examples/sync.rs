@@ -102,7 +102,7 @@ fn connects(world: &World) -> anyhow::Result<f64> {
 
 fn object(number: usize) -> Service {
     let address = Ipv4Addr::from(0x0a60_0000 + number as u32);
-    serde_json::from_value(json!({
+    skep_codec::from_value(json!({
         "metadata": {"namespace": "bench", "name": format!("s{number}")},
         "spec": {"type": "ClusterIP", "clusterIP": address, "clusterIPs": [address], "ports": [{"port": 80}]},
     }))
@@ -117,7 +117,7 @@ fn slice(number: usize, endpoints: usize, turn: usize) -> EndpointSlice {
         Ipv4Addr::from(base + at as u32 + moved).to_string()
     };
     let endpoints: Vec<_> = (0..endpoints).map(|at| json!({"addresses": [address(at)]})).collect();
-    serde_json::from_value(json!({
+    skep_codec::from_value(json!({
         "metadata": {"namespace": "bench", "name": format!("s{number}-x"),
             "labels": {"kubernetes.io/service-name": format!("s{number}")}},
         "addressType": "IPv4", "ports": [{"port": 8080, "protocol": "TCP"}], "endpoints": endpoints,

@@ -271,7 +271,7 @@ impl Objects {
             "spec": {"type": "NodePort", "clusterIP": vip(service), "clusterIPs": [vip(service)], "ports": ports,
                 "sessionAffinity": if held.affinity { "ClientIP" } else { "None" }},
         });
-        let object: Service = serde_json::from_value(object).expect("a valid Service");
+        let object: Service = skep_codec::from_value(object).expect("a valid Service");
         self.model.upsert_service(&object)
     }
 
@@ -296,7 +296,7 @@ impl Objects {
             "ports": [{"name": "web", "port": POD_PORT, "protocol": "TCP"},
                 {"name": "dns", "port": POD_PORT, "protocol": "UDP"}],
         });
-        let object: EndpointSlice = serde_json::from_value(object).expect("a valid EndpointSlice");
+        let object: EndpointSlice = skep_codec::from_value(object).expect("a valid EndpointSlice");
         self.model.upsert_slice(&object)
     }
 }

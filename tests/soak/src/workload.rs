@@ -138,7 +138,7 @@ async fn churn_once(run: &Run, client: Client, choice: u32) -> Result<()> {
     match services.list(&selector).await?.items.first() {
         Some(old) => drop(services.delete(&old.name_any(), &DeleteParams::default()).await?),
         None => {
-            let new = serde_json::from_value(service(&format!("churn-{choice}"), "churn"))?;
+            let new = skep_codec::from_value(service(&format!("churn-{choice}"), "churn"))?;
             services.create(&PostParams::default(), &new).await?;
             run.tally().created_services += 1;
         }

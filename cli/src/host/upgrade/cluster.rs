@@ -344,7 +344,7 @@ mod tests {
             "addresses": [{"type": "InternalIP", "address": address}],
             "conditions": [{"type": "Ready", "status": ready}],
         });
-        serde_json::from_value(json!({"metadata": {"name": name}, "status": status})).unwrap()
+        skep_codec::from_value(json!({"metadata": {"name": name}, "status": status})).unwrap()
     }
 
     fn order(nodes: &[Node], skip: &[&str]) -> String {
@@ -378,7 +378,7 @@ mod tests {
         let pod = |uid: &str, ready: &str, spec: &Value| -> Pod {
             let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
             let metadata = json!({"namespace": "n", "name": uid, "uid": uid});
-            serde_json::from_value(json!({"metadata": metadata, "spec": spec, "status": status})).unwrap()
+            skep_codec::from_value(json!({"metadata": metadata, "spec": spec, "status": status})).unwrap()
         };
         let (server, job) = (json!({"containers": []}), json!({"containers": [], "restartPolicy": "Never"}));
         let before = [("a", "True"), ("b", "False"), ("c", "True"), ("d", "True"), ("gone", "True")];

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::*;
 
 fn spec(value: Value) -> PodSpec {
-    serde_json::from_value(value).unwrap()
+    skep_codec::from_value(value).unwrap()
 }
 
 fn judge(level: Level, version: Version, annotations: &[(&str, &str)], value: Value) -> String {
@@ -233,7 +233,7 @@ fn policy_follows_labels() {
 
 #[test]
 fn only_images_and_new_containers_are_significant() {
-    let pod = |spec: Value| -> Pod { serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap() };
+    let pod = |spec: Value| -> Pod { skep_codec::from_value(json!({"metadata": {}, "spec": spec})).unwrap() };
     let old = pod(json!({"containers": [{"name": "a", "image": "x"}]}));
     let other = pod(json!({"containers": [{"name": "a", "image": "x"}], "activeDeadlineSeconds": 3}));
     assert!(!is_significant(&other, &old));

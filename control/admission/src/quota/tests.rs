@@ -10,11 +10,11 @@ const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
 fn quota(spec: Value, hard: Value, used: Value) -> ResourceQuota {
     let value = json!({"metadata": {"name": "q"}, "spec": spec, "status": {"hard": hard, "used": used}});
-    serde_json::from_value(value).unwrap()
+    skep_codec::from_value(value).unwrap()
 }
 
 fn pod(spec: Value) -> TypedObject<Pod> {
-    TypedObject(serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap())
+    TypedObject(skep_codec::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap())
 }
 
 fn small() -> TypedObject<Pod> {
@@ -90,11 +90,11 @@ fn scopes_select_pods() {
 #[test]
 fn ended_pods_use_no_resources() {
     let mut done = small();
-    done.0.status = serde_json::from_value(json!({"phase": "Succeeded"})).unwrap();
+    done.0.status = skep_codec::from_value(json!({"phase": "Succeeded"})).unwrap();
     assert_eq!(PODS.usage(&done, NOW).to_string(), "count/pods=1");
     let mut stuck = small();
     stuck.0.metadata =
-        serde_json::from_value(json!({"deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": 30}))
+        skep_codec::from_value(json!({"deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": 30}))
             .unwrap();
     let at = |text: &str| PODS.usage(&stuck, text.parse().unwrap()).get("pods");
     assert!(at("2026-01-01T00:00:29Z").is_some() && at("2026-01-01T00:00:31Z").is_none());
@@ -105,7 +105,7 @@ fn objects_count_to_the_names_of_their_resource() {
     let text = |resource: GroupResource<'_>, object: &dyn Object| resource.usage(object, NOW).to_string();
     let of = |group: &'static str, plural: &'static str| GroupResource { group, plural };
     let service =
-        |spec: Value| TypedObject::<Service>(serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap());
+        |spec: Value| TypedObject::<Service>(skep_codec::from_value(json!({"metadata": {}, "spec": spec})).unwrap());
     let ports = json!([{"port": 1, "nodePort": 30000}, {"port": 2}]);
     assert_eq!(
         text(of("", "services"), &service(json!({"type": "LoadBalancer", "ports": ports}))),
@@ -113,7 +113,7 @@ fn objects_count_to_the_names_of_their_resource() {
     );
     let few = service(json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": ports}));
     assert!(text(of("", "services"), &few).ends_with("services.nodeports=1"));
-    let claim: PersistentVolumeClaim = serde_json::from_value(json!({
+    let claim: PersistentVolumeClaim = skep_codec::from_value(json!({
         "metadata": {}, "spec": {"storageClassName": "gold", "resources": {"requests": {"storage": "1536Mi"}}},
     }))
     .unwrap();
@@ -127,7 +127,7 @@ fn objects_count_to_the_names_of_their_resource() {
         {"name": "c", "deviceClassName": "tin", "allocationMode": "All"}]);
     let requests = json!([{"name": "x", "firstAvailable": sizes}, {"name": "y", "exactly": sizes[1]}]);
     let devices: ResourceClaim =
-        serde_json::from_value(json!({"metadata": {}, "spec": {"devices": {"requests": requests}}})).unwrap();
+        skep_codec::from_value(json!({"metadata": {}, "spec": {"devices": {"requests": requests}}})).unwrap();
     assert_eq!(
         text(of("resource.k8s.io", "resourceclaims"), &TypedObject(devices)),
         "count/resourceclaims.resource.k8s.io=1,gold.deviceclass.resource.k8s.io/devices=4,\
@@ -142,7 +142,7 @@ fn objects_count_to_the_names_of_their_resource() {
         "count/pods=1,hugepages-2Mi=4Mi,pods=1,requests.example.com/gpu=2,requests.hugepages-2Mi=4Mi"
     );
     let hard = Amounts::from_api(
-        serde_json::from_value::<ResourceQuota>(json!({"metadata": {}, "status": {"hard": {
+        skep_codec::from_value::<ResourceQuota>(json!({"metadata": {}, "status": {"hard": {
             "pods": "1", "requests.example.com/gpu": "1", "requests.storage": "1", "cpu": "1", "count/pods": "1",
             "services": "1", "count/widgets.example.com": "1"}}}))
         .unwrap()
@@ -159,7 +159,7 @@ fn objects_count_to_the_names_of_their_resource() {
 fn updates_are_charged_for_the_difference() {
     let service = |kind: &str| -> TypedObject<Service> {
         let value = json!({"metadata": {}, "spec": {"type": kind, "ports": [{"port": 1}]}});
-        TypedObject(serde_json::from_value(value).unwrap())
+        TypedObject(skep_codec::from_value(value).unwrap())
     };
     let quota = quota(
         json!({}),

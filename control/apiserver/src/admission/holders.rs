@@ -29,7 +29,7 @@ pub(crate) struct Claims {
 
 impl Claims {
     fn of_node(bytes: &[u8]) -> Option<Self> {
-        serde_json::from_slice(bytes).ok().as_ref().map(Self::of)
+        skep_codec::from_slice(bytes).ok().as_ref().map(Self::of)
     }
 
     /// `None` without external IPs. Few Services have any, so most are not decoded.

@@ -235,7 +235,8 @@ fn other_subject(node: &str, object: Option<&dyn Object>) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -155,7 +155,7 @@ fn warn_of_pods(admission: &Admission, attributes: &Attributes<'_>, level: Level
     let namespace = &attributes.target.name;
     let pods = admission.storage.cache.list(served, &format!("{namespace}/")).items;
     let mut found: BTreeMap<String, (String, usize)> = BTreeMap::new();
-    for pod in pods.iter().take(PODS_MAX).filter_map(|pod| serde_json::from_slice::<Pod>(pod.bytes()).ok()) {
+    for pod in pods.iter().take(PODS_MAX).filter_map(|pod| skep_codec::from_slice::<Pod>(pod.bytes()).ok()) {
         let Some(spec) = &pod.spec else { continue };
         let reasons = podsecurity::reasons(&evaluate(level, Some(&pod.metadata), spec));
         if !reasons.is_empty() {

@@ -56,7 +56,7 @@ impl<P: Send + Sync> EventHandler for Handler<P> {
 }
 
 fn object<T: DeserializeOwned>(now: Option<&Cached>) -> Option<T> {
-    serde_json::from_slice(now?.bytes()).ok()
+    skep_codec::from_slice(now?.bytes()).ok()
 }
 
 impl Policies {

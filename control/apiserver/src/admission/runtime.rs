@@ -17,7 +17,7 @@ fn class(admission: &Admission, attributes: &Attributes<'_>, spec: &PodSpec) -> 
     let Some(name) = spec.runtime_class_name.as_deref().filter(|name| !name.is_empty()) else { return Ok(None) };
     let served = admission.runtime_classes.as_ref();
     let found = served.and_then(|served| admission.storage.cache.get(served, name));
-    let class = found.and_then(|found| serde_json::from_slice(found.bytes()).ok());
+    let class = found.and_then(|found| skep_codec::from_slice(found.bytes()).ok());
     class.map(Some).ok_or_else(|| attributes.forbidden(&format!("pod rejected: RuntimeClass \"{name}\" not found")))
 }
 

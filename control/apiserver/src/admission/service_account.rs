@@ -161,7 +161,8 @@ fn sources() -> Vec<VolumeProjection> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json, to_value};
+    use serde_json::{Value, json, to_value};
+    use skep_codec::from_value;
 
     use super::*;
     use crate::object::pod_references::MIRROR;

@@ -90,7 +90,7 @@ pub(super) fn check_growth(
     let name = claim_class(new).filter(|name| !name.is_empty() && claim_class(old) == Some(name));
     let class = name.and_then(|name| {
         let served = admission.storage_classes.as_ref()?;
-        serde_json::from_slice::<StorageClass>(admission.storage.cache.get(served, name)?.bytes()).ok()
+        skep_codec::from_slice::<StorageClass>(admission.storage.cache.get(served, name)?.bytes()).ok()
     });
     if class.is_some_and(|class| class.allow_volume_expansion == Some(true)) {
         return Ok(());

@@ -19,7 +19,7 @@ pub(crate) struct Untyped {
 
 impl Untyped {
     pub(crate) fn new(value: Value) -> Self {
-        let meta = value.get("metadata").and_then(|meta| serde_json::from_value(meta.clone()).ok());
+        let meta = value.get("metadata").and_then(|meta| skep_codec::from_value(meta.clone()).ok());
         Self { meta: meta.unwrap_or_default(), value }
     }
 

@@ -282,7 +282,7 @@ impl ServiceAccountTokens {
         check_bound_object(cache, self.accounts.as_ref(), &claims.namespace, &account, now)?;
         let key = format!("{}/{}", claims.namespace, claims.secret);
         let secret = self.secrets.as_ref().and_then(|served| cache.get(served, &key));
-        let secret = secret.and_then(|found| serde_json::from_slice(found.bytes()).ok());
+        let secret = secret.and_then(|found| skep_codec::from_slice(found.bytes()).ok());
         let secret: k8s_openapi::api::core::v1::Secret = secret.ok_or_else(invalidated)?;
         let held = secret.data.as_ref().and_then(|data| data.get("token"));
         let previous = secret.metadata.annotations.as_ref().and_then(|held| held.get(PREVIOUS_TOKEN_ANNOTATION));
@@ -352,7 +352,7 @@ fn check_bound_object(
     }
     let key = if namespace.is_empty() { named.name.clone() } else { format!("{namespace}/{}", named.name) };
     let found = served.and_then(|served| cache.get(served, &key)).ok_or_else(invalidated)?;
-    let object: Object = serde_json::from_slice(found.bytes()).map_err(|error| error.to_string())?;
+    let object: Object = skep_codec::from_slice(found.bytes()).map_err(|error| error.to_string())?;
     let meta = object.metadata;
     let gone = meta.deletion_timestamp.is_some_and(|at| now.duration_since(at) > LEEWAY);
     let same = meta.uid == named.uid;

@@ -132,7 +132,7 @@ impl TokenAuthenticator {
     fn bootstrap(&self, storage: &Storage, token: &str) -> Option<UserInfo> {
         let (id, secret) = split(token)?;
         let found = storage.cache.get(self.secrets.as_ref()?, &format!("kube-system/bootstrap-token-{id}"))?;
-        let found: Secret = serde_json::from_slice(found.bytes()).ok()?;
+        let found: Secret = skep_codec::from_slice(found.bytes()).ok()?;
         user_info(&found, id, secret, Timestamp::now())
     }
 }

@@ -225,7 +225,7 @@ impl EventHandler for Pods {
     fn changed(&self, key: &str, now: Option<&Cached>) {
         // Most writes of pods come before they have a node.
         let bound = now.filter(|now| now.field("spec.nodeName").is_some());
-        let pod = bound.and_then(|now| serde_json::from_slice::<Pod>(now.bytes()).ok());
+        let pod = bound.and_then(|now| skep_codec::from_slice::<Pod>(now.bytes()).ok());
         self.0.write(|graph| match pod {
             Some(pod) => graph.set_pod(key, &pod),
             None => graph.remove_pod(key),
@@ -244,7 +244,7 @@ impl EventHandler for Volumes {
     }
 
     fn changed(&self, key: &str, now: Option<&Cached>) {
-        let volume = now.and_then(|now| serde_json::from_slice::<PersistentVolume>(now.bytes()).ok());
+        let volume = now.and_then(|now| skep_codec::from_slice::<PersistentVolume>(now.bytes()).ok());
         self.0.write(|graph| graph.set_volume(key, volume.as_ref()));
     }
 }
@@ -282,7 +282,8 @@ pub(super) fn event_handlers(nodes: &Arc<Nodes>) -> Vec<(&'static str, &'static 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -70,7 +70,7 @@ pub(super) fn event_handlers(roles: &Arc<Roles>) -> Vec<(&'static str, &'static 
 }
 
 fn object<T: DeserializeOwned>(now: Option<&Cached>) -> Option<T> {
-    serde_json::from_slice(now?.bytes()).ok()
+    skep_codec::from_slice(now?.bytes()).ok()
 }
 
 impl EventHandler for RoleHandler {

@@ -23,7 +23,7 @@ const PREFIX: &str = "/registry/apiextensions.k8s.io/customresourcedefinitions/"
 pub(super) struct Installed(HashMap<String, CustomResourceDefinition>);
 
 fn read(kv: &KeyValue) -> Option<CustomResourceDefinition> {
-    serde_json::from_slice(&kv.value).ok()
+    skep_codec::from_slice(&kv.value).ok()
 }
 
 /// A definition that causes a panic has no resources. It is still served itself, and can be

@@ -62,7 +62,7 @@ struct DefinitionController {
 }
 
 fn read(object: &Cached) -> Option<CustomResourceDefinition> {
-    serde_json::from_slice(object.bytes()).ok()
+    skep_codec::from_slice(object.bytes()).ok()
 }
 
 fn names(definition: &CustomResourceDefinition) -> Option<&CustomResourceDefinitionNames> {

@@ -28,7 +28,7 @@ impl CallError {
     }
 
     pub(super) fn refused(code: StatusCode, answer: &[u8]) -> Self {
-        let status: Option<Status> = serde_json::from_slice(answer).ok();
+        let status: Option<Status> = skep_codec::from_slice(answer).ok();
         if let Some(message) = status.filter(|status| status.status.is_some()).and_then(|status| status.message) {
             return Self::Refused { code, message };
         }

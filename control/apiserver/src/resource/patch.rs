@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     fn json_patch(value: Value) -> Patch {
-        Patch::Json(serde_json::from_value(value).unwrap())
+        Patch::Json(skep_codec::from_value(value).unwrap())
     }
 
     fn any_value() -> impl Strategy<Value = Value> {

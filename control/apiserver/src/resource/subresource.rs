@@ -221,7 +221,7 @@ pub(super) async fn admit_posted<T: Serialize + DeserializeOwned + Send>(
     let mut value = serde_json::to_value(&posted).map_err(|error| ApiError::internal(&error))?;
     value["metadata"]["namespace"] = target.namespace.as_deref().into();
     let admitted = writer.admission.admit(&attributes, Box::new(Untyped::new(value))).await?;
-    serde_json::from_value(admitted.to_value()).map_err(|error| ApiError::internal(&error))
+    skep_codec::from_value(admitted.to_value()).map_err(|error| ApiError::internal(&error))
 }
 
 /// Assigns a pod to the node in a valid binding.

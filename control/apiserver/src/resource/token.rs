@@ -51,7 +51,7 @@ pub(super) async fn create(
     let account = context.writer.storage.current(target).await?;
     let options = call.write_options("token", dry_run);
     let mut request = admit_posted(context.writer, &options, target, request).await?;
-    let account: MetadataOnly = serde_json::from_slice(account.bytes()).map_err(|error| ApiError::internal(&error))?;
+    let account: MetadataOnly = skep_codec::from_slice(account.bytes()).map_err(|error| ApiError::internal(&error))?;
     check_identity(&request, target)?;
     let held = account.metadata.uid.as_deref().unwrap_or_default();
     if let Some(given) = request.metadata.uid.as_deref().filter(|given| !given.is_empty() && *given != held) {
@@ -156,7 +156,7 @@ fn bind(
     let namespace = if plural == "nodes" { "" } else { &private.namespace };
     let found = context.tokens.accounts.object(&context.writer.storage.cache, plural, namespace, &name);
     let found = found.ok_or_else(|| ApiError::not_found(plural, "", &name))?;
-    let object: MetadataOnly = serde_json::from_slice(found.bytes()).map_err(|error| ApiError::internal(&error))?;
+    let object: MetadataOnly = skep_codec::from_slice(found.bytes()).map_err(|error| ApiError::internal(&error))?;
     let uid = object.metadata.uid.unwrap_or_default();
     let requested = bound.uid.as_deref().unwrap_or_default();
     if !requested.is_empty() && requested != uid {
@@ -171,7 +171,7 @@ fn bind(
         "secrets" => private.secret = Some(named),
         "nodes" => private.node = Some(named),
         _ => {
-            let pod: Pod = serde_json::from_slice(found.bytes()).map_err(|error| ApiError::internal(&error))?;
+            let pod: Pod = skep_codec::from_slice(found.bytes()).map_err(|error| ApiError::internal(&error))?;
             if account_of(&pod) != Some(&target.name) {
                 return Err(ApiError::bad_request(format!(
                     "cannot bind token for serviceaccount {:?} to pod running with different serviceaccount name.",
@@ -181,7 +181,7 @@ fn bind(
             private.pod = Some(named);
             private.node = pod.spec.and_then(|spec| spec.node_name).filter(|name| !name.is_empty()).map(|name| {
                 let found = context.tokens.accounts.object(&context.writer.storage.cache, "nodes", "", &name);
-                let node = found.and_then(|found| serde_json::from_slice::<MetadataOnly>(found.bytes()).ok());
+                let node = found.and_then(|found| skep_codec::from_slice::<MetadataOnly>(found.bytes()).ok());
                 ObjectRef { name, uid: node.and_then(|node| node.metadata.uid).unwrap_or_default() }
             });
         }
@@ -208,7 +208,7 @@ fn check_node(
     let name = bound.name.as_deref().unwrap_or_default();
     let namespace = target.namespace.as_deref().unwrap_or_default();
     let pod = context.tokens.accounts.object(&context.writer.storage.cache, "pods", namespace, name);
-    let pod = pod.and_then(|found| serde_json::from_slice::<Pod>(found.bytes()).ok());
+    let pod = pod.and_then(|found| skep_codec::from_slice::<Pod>(found.bytes()).ok());
     let Some(pod) = pod.filter(|pod| pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(node)) else {
         return refuse("node requested token bound to a pod scheduled on a different node");
     };

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Pod};
 use kube::api::{Api, Patch, PatchParams, PostParams};
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
 use skep_apiserver::{AuditOptions, Options};
+use skep_codec::from_value;
 
 use crate::harness::{SOON, Server, config_map, options};
 use crate::listening::Listening;

@@ -78,7 +78,7 @@ async fn concurrent_patches_all_succeed() {
 fn service(name: &str, spec: &Value) -> Service {
     let mut service = json!({"metadata": {"name": name}, "spec": {"ports": [{"port": 80}]}});
     extend(&mut service["spec"], spec);
-    serde_json::from_value(service).unwrap()
+    skep_codec::from_value(service).unwrap()
 }
 
 #[tokio::test]

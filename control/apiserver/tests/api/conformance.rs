@@ -92,7 +92,7 @@ fn object(path: &str, kind: &str, name: &str, body: &Value) -> DynamicObject {
     body["apiVersion"] = group_version(path).into();
     body["kind"] = kind.into();
     body["metadata"] = json!({"name": name, "labels": {"conformance": "yes"}});
-    serde_json::from_value(body).unwrap()
+    skep_codec::from_value(body).unwrap()
 }
 
 /// Creates, reads, lists, patches, replaces and deletes objects, including their status, while

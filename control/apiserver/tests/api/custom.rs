@@ -404,7 +404,7 @@ async fn objects_are_watched_until_their_definition_changes() {
     let resource = ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk("example.com", "v1", "Foo"), "foos");
     let api: Api<DynamicObject> = Api::default_namespaced_with(server.client(), &resource);
     let mut events = Box::pin(api.watch(&WatchParams::default(), "0").await.unwrap());
-    let object: DynamicObject = serde_json::from_value(foo("a", json!({"size": 1}))).unwrap();
+    let object: DynamicObject = skep_codec::from_value(foo("a", json!({"size": 1}))).unwrap();
     api.create(&PostParams::default(), &object).await.unwrap();
     let next = tokio::time::timeout(SOON, events.try_next()).await.unwrap().unwrap();
     assert!(matches!(next, Some(WatchEvent::Added(added)) if added.metadata.name.as_deref() == Some("a")));

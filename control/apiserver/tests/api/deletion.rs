@@ -63,7 +63,7 @@ async fn preconditions_and_propagation_policies_apply() {
 async fn a_bound_pod_has_a_grace_period() {
     let server = Server::start().await;
     let pods: Api<Pod> = Api::default_namespaced(server.client());
-    let pod: Pod = serde_json::from_value(json!({
+    let pod: Pod = skep_codec::from_value(json!({
         "metadata": {"name": "a"},
         "spec": {"terminationGracePeriodSeconds": 30, "containers": [{"name": "c", "image": "i"}]},
     }))
@@ -97,7 +97,7 @@ async fn a_bound_pod_has_a_grace_period() {
 async fn a_namespace_is_removed_with_its_last_finalizer() {
     let server = Server::start().await;
     let namespaces: Api<Namespace> = Api::all(server.client());
-    let namespace: Namespace = serde_json::from_value(json!({"metadata": {"name": "n"}})).unwrap();
+    let namespace: Namespace = skep_codec::from_value(json!({"metadata": {"name": "n"}})).unwrap();
     namespaces.create(&PostParams::default(), &namespace).await.unwrap();
     let pending = namespaces.delete("n", &DeleteParams::default()).await.unwrap().left().unwrap();
     assert_eq!(pending.status.clone().unwrap().phase.unwrap(), "Terminating");
@@ -124,7 +124,7 @@ async fn a_collection_is_deleted_by_selector() {
     let nodes: Api<Node> = Api::all(server.client());
     for (name, color) in [("a", "red"), ("b", "blue"), ("c", "red")] {
         let node = json!({"metadata": {"name": name, "labels": {"color": color}}});
-        nodes.create(&PostParams::default(), &serde_json::from_value(node).unwrap()).await.unwrap();
+        nodes.create(&PostParams::default(), &skep_codec::from_value(node).unwrap()).await.unwrap();
     }
     let selected = kube::api::ListParams::default().labels("color=red");
     let gone = nodes.delete_collection(&DeleteParams::default(), &selected).await.unwrap().left().unwrap();

@@ -6,8 +6,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
-use serde_json::{from_value, json};
+use serde_json::json;
 use skep_apiserver::Options;
+use skep_codec::from_value;
 use skep_store::{Range, Storage};
 
 use crate::harness::{SOON, Server, config_map, eventually, options, refusal};

@@ -7,7 +7,8 @@ use http::Request;
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use k8s_openapi::api::rbac::v1::RoleBinding;
 use kube::api::{Api, DeleteParams, PostParams};
-use serde_json::{from_value, json};
+use serde_json::json;
+use skep_codec::from_value;
 use skep_registry::{Registry, Scope};
 
 use crate::harness::Server;

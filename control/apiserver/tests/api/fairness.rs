@@ -102,7 +102,7 @@ async fn a_noisy_client_gets_429_and_delays_no_lease_of_a_node() {
     let server = Server::start_with(Options { requests_max: 20, ..options(&["ServiceAccount"]) }).await;
     create_level(&server, "refused").await;
     let leases: Api<Lease> = Api::namespaced(server.api.client("system:node:a", &["system:nodes"]), "kube-node-lease");
-    let lease = |name: &str| serde_json::from_value::<Lease>(json!({"metadata": {"name": name}, "spec": {}})).unwrap();
+    let lease = |name: &str| skep_codec::from_value::<Lease>(json!({"metadata": {"name": name}, "spec": {}})).unwrap();
     leases.create(&PostParams::default(), &lease("a")).await.unwrap();
 
     // These take all seats that others lend, and fill their queues.

@@ -30,7 +30,7 @@ async fn lines_of_all_nodes_are_merged() {
     let nodes: Api<Node> = Api::all(cluster.api.client("system:kube-test", &["system:masters"]));
     let first = nodes.get("one").await.unwrap();
     for name in ["two", "without-address"] {
-        let node = serde_json::from_value(json!({"metadata": {"name": name}})).unwrap();
+        let node = skep_codec::from_value(json!({"metadata": {"name": name}})).unwrap();
         nodes.create(&PostParams::default(), &node).await.unwrap();
     }
     let status = json!({"status": first.status});

@@ -7,7 +7,8 @@ use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Secret};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
 use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
 use rcgen::{CertificateParams, DnType, KeyPair};
-use serde_json::{from_value, json};
+use serde_json::json;
+use skep_codec::from_value;
 
 use crate::harness::{Server, refused};
 use crate::listening::Listening;

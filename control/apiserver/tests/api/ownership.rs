@@ -9,8 +9,9 @@ use kube::api::{Api, Patch, PatchParams, PostParams};
 use kube::{Client, Resource};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
 use skep_apiserver::Options;
+use skep_codec::from_value;
 
 use crate::harness::{Server, options};
 

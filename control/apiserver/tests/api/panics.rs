@@ -9,8 +9,9 @@ use futures::stream::BoxStream;
 use http::Request;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, PostParams};
-use serde_json::{from_value, json};
+use serde_json::json;
 use skep_apiserver::{ApiServer, Body, Caller, Options, Site};
+use skep_codec::from_value;
 use skep_registry::Registry;
 use skep_store::{Range, RangeResult, Revision, Statistics, Storage, StoreError, Txn, TxnResult, WatchBatch};
 

@@ -71,7 +71,7 @@ async fn an_installed_metrics_server_answers_instead() {
     let spec = json!({"group": "metrics.k8s.io", "version": "v1beta1", "groupPriorityMinimum": 100,
         "versionPriority": 100, "insecureSkipTLSVerify": true,
         "service": {"name": "metrics-server", "namespace": "kube-system"}});
-    let object = serde_json::from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap();
+    let object = skep_codec::from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap();
     services.create(&PostParams::default(), &object).await.unwrap();
     answers(&cluster, 503).await;
     services.delete(name, &DeleteParams::default()).await.unwrap();

@@ -8,8 +8,9 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::Client;
 use kube::api::{Api, DeleteParams, DynamicObject, ListParams, ObjectMeta, PostParams};
 use kube::core::{ApiResource, GroupVersionKind};
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
 use skep_apiserver::{ApiServer, Options};
+use skep_codec::from_value;
 
 use crate::harness::{Server, config_map, eventually, options, refusal};
 

@@ -7,8 +7,9 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{ClusterTrustBundle, PodCertificateRequest};
 use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
 use skep_clock::TimestampExt as _;
+use skep_codec::from_value;
 
 use crate::harness::{Server, refused};
 

@@ -72,9 +72,9 @@ impl Cluster {
     }
 
     async fn fill(&self, node: SocketAddr) {
-        let from = |value: Value| serde_json::from_value(value).unwrap();
+        let from = |value: Value| skep_codec::from_value(value).unwrap();
         let nodes: Api<Node> = Api::all(self.client());
-        let object: Node = serde_json::from_value(json!({"metadata": {"name": "one"}})).unwrap();
+        let object: Node = skep_codec::from_value(json!({"metadata": {"name": "one"}})).unwrap();
         nodes.create(&PostParams::default(), &object).await.unwrap();
         let status = json!({"status": {
             "addresses": [{"type": "InternalIP", "address": "127.0.0.1"}],

@@ -131,7 +131,7 @@ impl Reconciler for Controller {
 #[cfg(test)]
 mod tests {
     use k8s_openapi::ByteString;
-    use serde_json::from_value;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -99,7 +99,7 @@ impl IssuedCertificate {
             "revoked": {"description": "Whether servers and nodes reject it.", "type": "boolean", "default": false},
         }});
         let description = "A client certificate and its renewals. See `skep certificate --help`.";
-        serde_json::from_value(json!({
+        skep_codec::from_value(json!({
             "metadata": {"name": "issuedcertificates.skep.io"},
             "spec": {
                 "group": "skep.io",

@@ -110,7 +110,8 @@ fn revoke(record: &IssuedCertificate) -> Write {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -156,14 +156,14 @@ mod tests {
         let named = csr(NODE_CLIENT, TOKEN, CLIENT, request("system:node:a", NODES, &["kubernetes"], &[]));
         assert_eq!(approval(&named, None), Verdict::Ignore);
         let mut denied = client(TOKEN, CLIENT);
-        denied.status = serde_json::from_value(json!({"conditions": [{"type": "Denied", "status": "True"}]})).unwrap();
+        denied.status = skep_codec::from_value(json!({"conditions": [{"type": "Denied", "status": "True"}]})).unwrap();
         assert_eq!(approval(&denied, None), Verdict::Ignore);
     }
 
     #[test]
     fn serving_certificates_are_for_the_nodes_own_addresses() {
         let addresses = json!([{"type": "InternalIP", "address": "192.0.2.1"}, {"type": "Hostname", "address": "a"}]);
-        let node: Node = serde_json::from_value(json!({"status": {"addresses": addresses}})).unwrap();
+        let node: Node = skep_codec::from_value(json!({"status": {"addresses": addresses}})).unwrap();
         let serving = |who, names: &[&str], addresses: &[&str]| {
             csr(NODE_SERVING, who, SERVING, request("system:node:a", NODES, names, addresses))
         };

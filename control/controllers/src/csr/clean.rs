@@ -30,7 +30,7 @@ mod tests {
     fn decided_requests_expire_after_an_hour_and_pending_after_a_day() {
         let left = |status: Value| {
             let meta = json!({"name": "a", "creationTimestamp": "2026-01-01T00:00:00Z"});
-            let csr = serde_json::from_value(json!({"metadata": meta, "spec": {}, "status": status})).unwrap();
+            let csr = skep_codec::from_value(json!({"metadata": meta, "spec": {}, "status": status})).unwrap();
             time_left(&csr, "2026-01-01T02:00:00Z".parse().unwrap()).as_hours()
         };
         assert_eq!(left(json!({})), 22);

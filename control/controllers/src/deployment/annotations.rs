@@ -79,7 +79,8 @@ fn append_history(annotations: &mut BTreeMap<String, String>, revision: &str) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

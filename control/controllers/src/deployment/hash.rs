@@ -31,7 +31,8 @@ fn without_hash(template: &PodTemplateSpec) -> PodTemplateSpec {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

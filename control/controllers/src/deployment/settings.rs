@@ -136,7 +136,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_rollout_can_always_progress(surge in 0..200i64, unavailable in 0..100i64, replicas in 0..1000) {
-            let spec: DeploymentSpec = serde_json::from_value(serde_json::json!({
+            let spec: DeploymentSpec = skep_codec::from_value(serde_json::json!({
                 "selector": {}, "template": {},
                 "strategy": {"rollingUpdate": {"maxSurge": format!("{surge}%"), "maxUnavailable": format!("{unavailable}%")}},
             })).expect("a valid spec");

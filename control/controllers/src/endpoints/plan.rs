@@ -154,7 +154,8 @@ fn address(service: &Service, pod: &Pod, ip: &str) -> EndpointAddress {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -176,7 +176,8 @@ fn labels(service: &Service) -> BTreeMap<String, String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
     use crate::service::HEADLESS;

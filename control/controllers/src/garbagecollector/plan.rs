@@ -103,7 +103,8 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
 #[cfg(test)]
 mod tests {
     use kube::core::{ApiResource, GroupVersionKind};
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::super::graph::Graph;
     use super::*;

@@ -106,7 +106,8 @@ pub(super) fn plan(caches: &Caches) -> Vec<Write> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

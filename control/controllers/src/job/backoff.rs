@@ -58,7 +58,8 @@ pub(super) fn ended_at(pod: &Pod) -> Timestamp {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -70,7 +70,8 @@ pub(super) fn success(policy: &SuccessPolicy, completions: i32, completed: &Inde
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -135,7 +135,7 @@ pub fn definition() -> serde_json::Result<CustomResourceDefinition> {
             "description": "The namespaces of these Services. All by default."}}});
     let schema = json!({"type": "object", "required": ["spec"], "properties": {"spec": spec},
         "description": "Addresses for Services of type LoadBalancer."});
-    serde_json::from_value(json!({
+    skep_codec::from_value(json!({
         "metadata": {"name": format!("{PLURAL}.{GROUP}")},
         "spec": {
             "group": GROUP,

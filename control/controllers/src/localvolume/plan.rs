@@ -229,7 +229,7 @@ pub(super) fn new_volume(claim: &PersistentVolumeClaim, class: &StorageClass, cr
 
 #[cfg(test)]
 mod tests {
-    use serde_json::from_value;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -128,7 +128,8 @@ fn remove_conditions(status: &mut PersistentVolumeClaimStatus, kinds: &[&str]) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json, to_value};
+    use serde_json::{json, to_value};
+    use skep_codec::from_value;
 
     use super::*;
 

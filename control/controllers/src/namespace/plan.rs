@@ -164,7 +164,8 @@ fn finalizers(contents: &[Content]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use kube::core::GroupVersionKind;
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

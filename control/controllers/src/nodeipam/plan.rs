@@ -136,7 +136,7 @@ mod tests {
             ranges: vec![(range("10.42.0.0/16", 24), 1), (range("fd00:42::/48", 64), 1)],
         };
         assert_eq!(assigned(&observed).unwrap(), ["10.42.1.0/24", "fd00:42:0:1::/64"]);
-        observed.node = Arc::new(serde_json::from_value(json!({"spec": {"podCIDRs": ["10.42.7.0/24"]}})).unwrap());
+        observed.node = Arc::new(skep_codec::from_value(json!({"spec": {"podCIDRs": ["10.42.7.0/24"]}})).unwrap());
         assert!(matches!(plan(&observed), Plan::Nothing), "a node keeps what it has");
     }
 

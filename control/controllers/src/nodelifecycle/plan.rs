@@ -169,7 +169,8 @@ fn plan_taints(old: &[Taint], conditions: &[NodeCondition], unschedulable: bool,
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -52,7 +52,8 @@ fn min_toleration_time(pod: &Pod, taints: &[&Taint], now: Timestamp) -> Tolerati
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
 

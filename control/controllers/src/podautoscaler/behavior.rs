@@ -149,7 +149,8 @@ pub(super) fn rules(spec: &HorizontalPodAutoscalerSpec) -> [Option<&HPAScalingRu
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -240,7 +240,8 @@ pub(super) fn count_ready(pods: &[Arc<Pod>]) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -97,7 +97,8 @@ pub(super) fn millis(quantity: &ApiQuantity) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use kube::Client;
 use kube::client::Body;
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
+use skep_codec::from_value;
 use skep_registry::LabelSelector;
 
 use super::metrics::Metrics;

@@ -121,7 +121,8 @@ pub(crate) fn set_failure(status: &mut ReplicaSetStatus, failure: Option<(&str, 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
 

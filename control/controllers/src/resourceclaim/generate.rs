@@ -221,7 +221,7 @@ impl Reconciler for Controller {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::from_value;
+    use skep_codec::from_value;
 
     use super::*;
 

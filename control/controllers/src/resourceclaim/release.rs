@@ -140,7 +140,8 @@ impl Reconciler for Controller {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value};
+    use serde_json::Value;
+    use skep_codec::from_value;
 
     use super::*;
 

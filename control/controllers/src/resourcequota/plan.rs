@@ -91,14 +91,14 @@ mod tests {
     use super::*;
 
     fn quota(spec: Value, status: Value) -> ResourceQuota {
-        serde_json::from_value(json!({"metadata": {"name": "q"}, "spec": spec, "status": status})).unwrap()
+        skep_codec::from_value(json!({"metadata": {"name": "q"}, "spec": spec, "status": status})).unwrap()
     }
 
     #[test]
     fn pods_are_added_up_and_the_rest_is_counted() {
         let hard = json!({"pods": "5", "requests.cpu": "2", "secrets": "9", "count/deployments.apps": "3"});
         let quota = quota(json!({"hard": hard}), json!({}));
-        let pod: Pod = serde_json::from_value(json!({
+        let pod: Pod = skep_codec::from_value(json!({
             "metadata": {"name": "p"},
             "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "250m"}}}]},
         }))

@@ -157,7 +157,8 @@ fn with_condition(definition: &Definition, status: &str, reason: &str, message: 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -5,7 +5,8 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::Api;
 use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, PostParams};
 use kube::core::{ApiResource, GroupVersionKind};
-use serde_json::{from_value, json};
+use serde_json::json;
+use skep_codec::from_value;
 use skep_controllers::load_balancer_ip_pools;
 
 use crate::cluster::{Cluster, eventually};

@@ -5,7 +5,8 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::Api;
 use kube::api::{DeleteParams, EvictParams, ListParams, Patch, PatchParams, PostParams};
-use serde_json::{from_value, json};
+use serde_json::json;
+use skep_codec::from_value;
 
 use crate::cluster::{Cluster, eventually};
 

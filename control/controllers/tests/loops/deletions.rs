@@ -7,7 +7,8 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::{DeleteParams, ListParams, Patch, PostParams};
 use kube::{Api, Client, ResourceExt as _};
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
+use skep_codec::from_value;
 use skep_informer::Watchable;
 
 use crate::cluster::{BROKEN, Cluster, FAILS, eventually};

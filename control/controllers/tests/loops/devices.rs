@@ -6,7 +6,8 @@ use k8s_openapi::api::resource::v1::{
 };
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client};
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
+use skep_codec::from_value;
 
 use crate::cluster::{Cluster, SUCCEEDS, eventually};
 

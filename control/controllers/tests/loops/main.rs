@@ -33,7 +33,8 @@ use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Namespace, Node, Pod, Ser
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client};
-use serde_json::{from_value, json};
+use serde_json::json;
+use skep_codec::from_value;
 
 use cluster::{Cluster, eventually};
 

@@ -3,7 +3,8 @@
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Pod};
 use kube::Api;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
-use serde_json::{from_value, json};
+use serde_json::json;
+use skep_codec::from_value;
 
 use crate::cluster::{Cluster, eventually};
 

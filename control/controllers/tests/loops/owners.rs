@@ -4,7 +4,8 @@ use k8s_openapi::api::core::v1::{ConfigMap, Event, Namespace};
 use k8s_openapi::api::rbac::v1::ClusterRole;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client, Resource as _};
-use serde_json::{from_value, json};
+use serde_json::json;
+use skep_codec::from_value;
 
 use crate::cluster::{Cluster, eventually};
 

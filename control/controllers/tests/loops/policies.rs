@@ -4,7 +4,8 @@ use k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicy;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::Api;
 use kube::api::PostParams;
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
+use skep_codec::from_value;
 
 use crate::cluster::{Cluster, eventually};
 

@@ -13,7 +13,8 @@ use kube::core::NamespaceResourceScope;
 use kube::{Api, Client};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
+use skep_codec::from_value;
 
 use crate::cluster::{Cluster, eventually};
 

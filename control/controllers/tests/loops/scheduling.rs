@@ -10,7 +10,8 @@ use k8s_openapi::api::core::v1::{Binding, ConfigMap, Pod};
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 use kube::api::{DeleteParams, ListParams, PostParams};
 use kube::{Api, Client, ResourceExt};
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
+use skep_codec::from_value;
 use skep_scheduler::{Attempt, Config, CycleState, NodeInfo, Options, Plugin, PodInfo, Point, Registration};
 
 use crate::cluster::{Cluster, eventually};

@@ -4,7 +4,8 @@ use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::{Event, Pod, ReplicationController, ResourceQuota};
 use kube::api::{ApiResource, DeleteParams, DynamicObject, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client};
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
+use skep_codec::from_value;
 
 use crate::cluster::{Cluster, eventually};
 

@@ -4,7 +4,8 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::Api;
 use kube::api::{DeleteParams, PostParams};
-use serde_json::{from_value, json};
+use serde_json::json;
+use skep_codec::from_value;
 
 use crate::cluster::{Cluster, eventually};
 

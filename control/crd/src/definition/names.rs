@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     fn definition(plural: &str, kind: &str, short: &[&str]) -> api::CustomResourceDefinition {
-        serde_json::from_value(json!({
+        skep_codec::from_value(json!({
             "metadata": {"name": format!("{plural}.example.com")},
             "spec": {"group": "example.com", "scope": "Namespaced", "versions": [],
                 "names": {"plural": plural, "kind": kind, "listKind": format!("{kind}List"), "shortNames": short}},

@@ -1,7 +1,8 @@
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
-use serde_json::{from_value, json};
+use serde_json::json;
+use skep_codec::from_value;
 
 use super::*;
 

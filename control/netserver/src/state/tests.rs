@@ -78,7 +78,7 @@ impl World {
 
     fn all<K: serde::de::DeserializeOwned>(&self, source: usize) -> Vec<K> {
         let own = self.objects.iter().filter(|((own, _), _)| *own == source);
-        own.map(|(_, (_, json))| serde_json::from_slice(json).unwrap()).collect()
+        own.map(|(_, (_, json))| skep_codec::from_slice(json).unwrap()).collect()
     }
 
     fn connect(&mut self, name: &str, replica: &Replica) {

@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn a_status_update_keeps_observed_generations() {
-        let pod = |status: Value| -> Pod { serde_json::from_value(json!({"status": status})).unwrap() };
+        let pod = |status: Value| -> Pod { skep_codec::from_value(json!({"status": status})).unwrap() };
         let ready = |seen: i64| json!({"type": "Ready", "status": "True", "observedGeneration": seen});
         let old = pod(json!({"observedGeneration": 3, "qosClass": "Burstable", "conditions": [ready(1), ready(2)]}));
         let mut new = pod(json!({"conditions": [ready(0), ready(5), ready(0)]}));
@@ -291,7 +291,7 @@ mod tests {
     #[test]
     fn a_status_update_keeps_the_names_of_claims() {
         let claims = json!([{"name": "gpu", "resourceClaimName": "p-gpu-x"}]);
-        let old: Pod = serde_json::from_value(json!({"status": {"resourceClaimStatuses": claims}})).unwrap();
+        let old: Pod = skep_codec::from_value(json!({"status": {"resourceClaimStatuses": claims}})).unwrap();
         let mut new = Pod::default();
         Pods::prepare_for_status_update(&mut new, &old);
         assert_eq!(new.status, old.status);

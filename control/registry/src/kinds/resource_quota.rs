@@ -252,7 +252,7 @@ mod tests {
     #[test]
     fn table_shows_usage() {
         let mut quota = quota(json!({}));
-        quota.status = serde_json::from_value(
+        quota.status = skep_codec::from_value(
             json!({"hard": {"pods": "3", "limits.cpu": "2"}, "used": {"pods": "1", "limits.cpu": "500m"}}),
         )
         .unwrap();

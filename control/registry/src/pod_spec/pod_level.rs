@@ -75,7 +75,8 @@ fn written(name: &str, amount: Quantity) -> ApiQuantity {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn empty_pod_level_resources_do_not_count() {
         let containers = json!([{"name": "a", "resources": {"requests": {"cpu": "1"}}}]);
-        let spec = serde_json::from_value(json!({"containers": containers, "resources": {"limits": {}}})).unwrap();
+        let spec = skep_codec::from_value(json!({"containers": containers, "resources": {"limits": {}}})).unwrap();
         assert_eq!(qos_class(&spec), "Burstable");
     }
 }

@@ -1,4 +1,5 @@
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
+use skep_codec::from_value;
 
 use super::*;
 use crate::plan::{Hints, plan};

@@ -93,7 +93,7 @@ fn with_condition(pod: &Pod, reason: &str, message: &str) -> Option<Vec<PodCondi
 
 #[cfg(test)]
 mod tests {
-    use serde_json::from_value;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -240,5 +240,5 @@ pub(super) fn all() -> serde_json::Result<Vec<CustomResourceDefinition>> {
         definition(["BackendTLSPolicy", "backendtlspolicies"], &["btlspolicy"], &backend_tls_policy(), &[]),
         definition(["ReferenceGrant", "referencegrants"], &["refgrant"], &grant(), &[]),
     ];
-    all.into_iter().map(serde_json::from_value).collect()
+    all.into_iter().map(skep_codec::from_value).collect()
 }

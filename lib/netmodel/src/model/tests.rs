@@ -17,7 +17,7 @@ fn own_addresses() -> Vec<IpAddr> {
 }
 
 fn service(spec: Value) -> Service {
-    serde_json::from_value(json!({"metadata": {"namespace": "shop", "name": "web"}, "spec": spec})).unwrap()
+    skep_codec::from_value(json!({"metadata": {"namespace": "shop", "name": "web"}, "spec": spec})).unwrap()
 }
 
 fn web() -> Service {
@@ -31,7 +31,7 @@ fn web() -> Service {
 }
 
 fn slice(name: &str, service: &str, endpoints: Value) -> EndpointSlice {
-    serde_json::from_value(json!({
+    skep_codec::from_value(json!({
         "metadata": {"namespace": "shop", "name": name, "labels": {"kubernetes.io/service-name": service}},
         "addressType": "IPv4",
         "ports": [{"name": "http", "port": 8080, "protocol": "TCP"}],
@@ -320,7 +320,7 @@ fn balanced(more: &Value) -> Service {
     for (key, value) in more.as_object().unwrap() {
         object["spec"][key] = value.clone();
     }
-    serde_json::from_value(object).unwrap()
+    skep_codec::from_value(object).unwrap()
 }
 
 #[test]
@@ -477,7 +477,7 @@ fn local_addresses_are_reported_once() {
 fn wide(namespace: &str, name: &str, ports: usize, mut spec: Value) -> Service {
     spec["clusterIP"] = json!("10.96.0.10");
     spec["ports"] = (1..=ports).map(|port| json!({"name": format!("p{port}"), "port": port})).collect();
-    serde_json::from_value(json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec})).unwrap()
+    skep_codec::from_value(json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec})).unwrap()
 }
 
 fn addresses(len: usize) -> impl Iterator<Item = String> {
@@ -502,7 +502,7 @@ fn too_many_frontends_or_source_ranges_close_only_the_external_addresses() {
         let ranges: Vec<String> = addresses(len).map(|address| format!("{address}/32")).collect();
         let status = json!({"loadBalancer": {"ingress": [{"ip": "203.0.113.1"}]}});
         let service = wide("shop", "web", 2, json!({"type": "LoadBalancer", "loadBalancerSourceRanges": ranges}));
-        Service { status: serde_json::from_value(status).unwrap(), ..service }
+        Service { status: skep_codec::from_value(status).unwrap(), ..service }
     };
     assert_eq!(model.upsert_service(&balanced(most)).problems, []);
     assert_eq!(frontends(&model), 4);
@@ -576,7 +576,7 @@ fn claimant(name: &str, age: u8, [cluster, external, balancer]: [&str; 3]) -> Se
     let spec =
         json!({"type": "LoadBalancer", "clusterIP": cluster, "externalIPs": listed(external), "ports": [{"port": 80}]});
     let ingress: Vec<Value> = listed(balancer).iter().map(|ip| json!({"ip": ip})).collect();
-    serde_json::from_value(
+    skep_codec::from_value(
         json!({"metadata": metadata, "spec": spec, "status": {"loadBalancer": {"ingress": ingress}}}),
     )
     .unwrap()

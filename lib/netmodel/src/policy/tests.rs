@@ -55,11 +55,11 @@ fn address(number: u8) -> IpAddr {
 
 fn namespace(name: &str, label: &str) -> Namespace {
     let labels = json!({"kubernetes.io/metadata.name": name, "team": label});
-    serde_json::from_value(json!({"metadata": {"name": name, "labels": labels}})).unwrap()
+    skep_codec::from_value(json!({"metadata": {"name": name, "labels": labels}})).unwrap()
 }
 
 fn pod(number: u8, namespace: &str, label: &str, port: u16) -> Pod {
-    serde_json::from_value(json!({
+    skep_codec::from_value(json!({
         "metadata": {"namespace": namespace, "name": format!("p{number}"), "labels": {"app": label}},
         "spec": {"containers": [{"name": "c", "ports": [{"name": "web", "containerPort": port}]}]},
         "status": {"phase": "Running", "podIPs": [{"ip": address(number).to_string()}]},
@@ -124,7 +124,7 @@ fn policy() -> impl Strategy<Value = NetworkPolicy> {
     parts.prop_map(|(number, namespace, pods, types, ingress, egress)| {
         let spec = json!({"podSelector": pods, "policyTypes": types, "ingress": ingress, "egress": egress});
         let meta = json!({"namespace": namespace, "name": format!("n{number}"), "annotations": audit(number)});
-        serde_json::from_value(json!({"metadata": meta, "spec": spec})).unwrap()
+        skep_codec::from_value(json!({"metadata": meta, "spec": spec})).unwrap()
     })
 }
 
@@ -322,7 +322,7 @@ fn a_pod_that_is_not_known_yet_is_shut_off_where_a_policy_may_select_it() {
     model.set_complete();
     assert_eq!(model.state().endpoints[&address(1)], Enforcement::default());
     let deny = json!({"metadata": {"namespace": "x", "name": "deny"}, "spec": {"podSelector": {}}});
-    model.upsert_policy(&serde_json::from_value(deny).unwrap());
+    model.upsert_policy(&skep_codec::from_value(deny).unwrap());
     assert_eq!(model.state().endpoints[&address(1)], Enforcement::BOTH);
     model.upsert_pod(&pod(1, "x", "a", 80));
     assert_eq!(model.state().endpoints[&address(1)], Enforcement { ingress: true, egress: false });
@@ -360,7 +360,7 @@ fn a_change_of_a_policy_keeps_what_both_versions_name() {
     let deny = |port: u16| {
         let rule = json!([{"from": [{"ipBlock": {"cidr": "10.42.0.0/30"}}], "ports": [{"port": port}]}]);
         let spec = json!({"podSelector": {}, "ingress": rule});
-        serde_json::from_value(json!({"metadata": {"namespace": "x", "name": "n"}, "spec": spec})).unwrap()
+        skep_codec::from_value(json!({"metadata": {"namespace": "x", "name": "n"}, "spec": spec})).unwrap()
     };
     let mut model = PolicyModel::new([]);
     model.upsert_pod(&pod(1, "x", "a", 80));
@@ -376,7 +376,7 @@ fn a_change_of_a_policy_keeps_what_both_versions_name() {
 fn allowing(name: &str, peers: impl IntoIterator<Item = Value>, ports: u64) -> NetworkPolicy {
     let ports: Vec<Value> = (1..=ports).map(|port| json!({"port": port})).collect();
     let spec = json!({"podSelector": {}, "ingress": [{"from": Value::from_iter(peers), "ports": ports}]});
-    serde_json::from_value(json!({"metadata": {"namespace": "x", "name": name}, "spec": spec})).unwrap()
+    skep_codec::from_value(json!({"metadata": {"namespace": "x", "name": name}, "spec": spec})).unwrap()
 }
 
 fn host(number: u64) -> Ipv4Addr {

@@ -1,4 +1,5 @@
-use serde_json::{from_value, json};
+use serde_json::json;
+use skep_codec::from_value;
 use skep_netmodel::{Model, NodeIdentity, Nodes, PolicyModel};
 
 use super::*;

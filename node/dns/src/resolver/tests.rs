@@ -97,7 +97,7 @@ fn resolver(servers: &[SocketAddr], stubs: Vec<Stub>) -> Resolver {
         ("circle", json!({"type": "ExternalName", "externalName": "circle.shop.svc.cluster.local"})),
     ] {
         let service = json!({"metadata": {"namespace": "shop", "name": name}, "spec": spec});
-        zone.apply(Change::service(&serde_json::from_value(service).unwrap()));
+        zone.apply(Change::service(&skep_codec::from_value(service).unwrap()));
     }
     zone.apply(Change::complete());
     let resolver = Resolver::new(Arc::new(RwLock::new(zone)), stubs);

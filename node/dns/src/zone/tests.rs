@@ -8,14 +8,14 @@ use serde_json::{Value, json};
 use super::*;
 
 fn service(namespace: &str, name: &str, spec: &Value) -> Service {
-    serde_json::from_value(json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec})).unwrap()
+    skep_codec::from_value(json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec})).unwrap()
 }
 
 fn slice(service: &str, number: u8, family: &str, endpoints: &Value, ports: &Value) -> EndpointSlice {
     let labels = json!({"kubernetes.io/service-name": service});
     let metadata = json!({"namespace": "shop", "name": format!("{service}-{number}"), "labels": labels});
     let slice = json!({"metadata": metadata, "addressType": family, "endpoints": endpoints, "ports": ports});
-    serde_json::from_value(slice).unwrap()
+    skep_codec::from_value(slice).unwrap()
 }
 
 fn zone() -> Zone {
@@ -195,7 +195,7 @@ fn the_encoding_of_a_snapshot_stays_the_same() {
         json!("Complete"),
     ];
     let mut zone = Zone::new("cluster.local.".parse().unwrap(), Vec::new());
-    saved.iter().for_each(|change| zone.apply(serde_json::from_value(change.clone()).unwrap()));
+    saved.iter().for_each(|change| zone.apply(skep_codec::from_value(change.clone()).unwrap()));
     assert_eq!(ask(&zone, "db.shop.svc SRV"), "0 100 80 db-0.db.shop.svc.cluster.local. + 10.42.0.5");
     let snapshot: Vec<Value> = zone.snapshot().iter().map(|change| json!(change)).collect();
     assert!(snapshot.len() == saved.len() && saved.iter().all(|change| snapshot.contains(change)), "{snapshot:?}");

@@ -173,7 +173,7 @@ mod tests {
         let host = HostDns::parse("nameserver 192.0.2.53\nsearch corp.example. .\noptions rotate\noptions timeout:1\n");
         let mut pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"}, "spec": spec});
         pod["spec"]["containers"] = json!([]);
-        pod_dns(&serde_json::from_value(pod).unwrap(), &options, &host)
+        pod_dns(&skep_codec::from_value(pod).unwrap(), &options, &host)
     }
 
     /// The settings as lines of a `resolv.conf`.

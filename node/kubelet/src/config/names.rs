@@ -67,7 +67,7 @@ mod tests {
             let mut pod =
                 json!({"metadata": {"name": "p", "namespace": "ns"}, "spec": {"containers": [], "subdomain": "db"}});
             pod["spec"].as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-            hostname(&serde_json::from_value(pod).unwrap(), "c.local")
+            hostname(&skep_codec::from_value(pod).unwrap(), "c.local")
         };
         let full = |host: &str| Some(format!("{host}.db.ns.svc.c.local"));
         assert_eq!(names(json!({})), ("p".to_owned(), full("p")));

@@ -313,13 +313,13 @@ mod tests {
     fn spec(resources: &[serde_json::Value]) -> PodSpec {
         let containers: Vec<_> =
             resources.iter().enumerate().map(|(n, own)| json!({"name": format!("c{n}"), "resources": own})).collect();
-        serde_json::from_value(json!({"containers": containers})).unwrap()
+        skep_codec::from_value(json!({"containers": containers})).unwrap()
     }
 
     #[test]
     fn a_sandbox_gets_the_limits_that_there_are_and_the_overhead_apart() {
         let mut spec = spec(&[json!({"limits": {"memory": "1Ki"}}), json!({})]);
-        spec.overhead = serde_json::from_value(json!({"cpu": "250m", "memory": "100"})).unwrap();
+        spec.overhead = skep_codec::from_value(json!({"cpu": "250m", "memory": "100"})).unwrap();
         let limits = |held: v1::LinuxContainerResources| (held.cpu_quota, held.memory_limit_in_bytes);
         assert_eq!([sandbox_resources(&spec), sandbox_overhead(&spec)].map(limits), [(0, 1024), (25_000, 100)]);
     }
@@ -349,8 +349,8 @@ mod tests {
     #[test]
     fn containers_share_the_limits_of_their_pod() {
         let mut spec = spec(&[json!({"limits": {"cpu": "100m", "hugepages-2Mi": "4Mi"}}), json!({})]);
-        spec.resources = serde_json::from_value(json!({"limits": {"cpu": "1", "memory": "500"}})).unwrap();
-        spec.overhead = serde_json::from_value(json!({"memory": "10"})).unwrap();
+        spec.resources = skep_codec::from_value(json!({"limits": {"cpu": "1", "memory": "500"}})).unwrap();
+        spec.overhead = skep_codec::from_value(json!({"memory": "10"})).unwrap();
         assert_eq!((qos_class(&spec), pod_requests(&spec)), ("Guaranteed", Requests { cpu: 1000, memory: 510 }));
         let [first, second] = [0, 1].map(|index| container_resources(&spec, &spec.containers[index], HOST));
         let limits = [&first, &second, &pod_resources(&spec)].map(|made| (made.cpu_quota, made.memory_limit_in_bytes));
@@ -362,7 +362,7 @@ mod tests {
     #[test]
     fn pod_requests_sum_concurrent_containers() {
         let of = |cpu: &str| json!({"requests": {"cpu": cpu}});
-        let spec: PodSpec = serde_json::from_value(json!({
+        let spec: PodSpec = skep_codec::from_value(json!({
             "overhead": {"cpu": "1m", "memory": "1Ki"},
             "initContainers": [
                 {"name": "s", "restartPolicy": "Always", "resources": of("20m")}, {"name": "i", "resources": of("50m")}
@@ -376,7 +376,7 @@ mod tests {
     #[test]
     fn resources_differ_by_their_amounts() {
         let of =
-            |cpu: &str| -> ResourceRequirements { serde_json::from_value(json!({"limits": {"cpu": cpu}})).unwrap() };
+            |cpu: &str| -> ResourceRequirements { skep_codec::from_value(json!({"limits": {"cpu": cpu}})).unwrap() };
         assert!(!differs(&of("1"), &of("1000m"), "cpu"));
         assert!(differs(&of("1"), &of("999m"), "cpu"));
         assert!(!differs(&of("1"), &of("2"), "memory"));
@@ -395,7 +395,7 @@ mod tests {
         let amounts = serde_json::json!({"cpu": "9P", "memory": "7Ei"});
         let container = serde_json::json!({"name": "c", "restartPolicy": "Always", "resources": {"limits": amounts}});
         let spec = serde_json::json!({"initContainers": [container, container], "containers": [container]});
-        let spec: PodSpec = serde_json::from_value(spec).unwrap();
+        let spec: PodSpec = skep_codec::from_value(spec).unwrap();
         assert_eq!(pod_requests(&spec), Requests { cpu: i64::MAX, memory: i64::MAX });
         let settings = pod_resources(&spec);
         assert_eq!((settings.cpu_shares, settings.cpu_quota), (CPU_SHARES_MAX, i64::MAX / 1000));
@@ -405,7 +405,7 @@ mod tests {
     fn sidecars_and_node_critical_pods_are_killed_late() {
         let mut spec = spec(&[json!({"requests": {"memory": "100"}}), json!({"requests": {"memory": "300"}})]);
         let inits = json!([{"name": "init"}, {"name": "sidecar", "restartPolicy": "Always"}]);
-        spec.init_containers = serde_json::from_value(inits).unwrap();
+        spec.init_containers = skep_codec::from_value(inits).unwrap();
         let scores = |spec: &PodSpec| -> Vec<i64> {
             spec.init_containers.iter().flatten().map(|init| oom_score_adj(spec, init, HOST)).collect()
         };

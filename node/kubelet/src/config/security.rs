@@ -266,7 +266,7 @@ mod tests {
         let refusal = |name: &str, host_network: bool| {
             let spec = json!({"containers": [], "hostNetwork": host_network, "hostIPC": host_network,
                 "securityContext": {"sysctls": [{"name": "kernel/shm_rmid_forced", "value": "1"}, {"name": name, "value": "0"}]}});
-            forbidden_sysctl(&serde_json::from_value(spec).unwrap(), &["net.core.*", "vm.*"].map(str::to_owned))
+            forbidden_sysctl(&skep_codec::from_value(spec).unwrap(), &["net.core.*", "vm.*"].map(str::to_owned))
         };
         assert_eq!(refusal("net.ipv4.tcp_syncookies", false), None);
         assert_eq!(refusal("kernel.msgmax", false).unwrap(), "\"kernel.msgmax\" not allowlisted");
@@ -280,7 +280,7 @@ mod tests {
     fn the_user_of_the_image_is_checked_and_passed_on() {
         let options = Options::new("node", [192, 0, 2, 1].into(), "/state".into(), "/cri.sock".into());
         let security = |context, image_user| {
-            let spec = serde_json::from_value(json!({"containers": [], "securityContext": context})).unwrap();
+            let spec = skep_codec::from_value(json!({"containers": [], "securityContext": context})).unwrap();
             container_security(&spec, &Container::default(), image_user, &options)
         };
         assert!(security(json!({"runAsNonRoot": true}), ImageUser::Id(1000)).is_ok());

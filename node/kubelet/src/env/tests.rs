@@ -4,7 +4,7 @@ use super::services::VARIABLES_MAX;
 use super::*;
 
 fn pod() -> Pod {
-    serde_json::from_value(json!({
+    skep_codec::from_value(json!({
         "metadata": {"name": "p", "namespace": "ns", "uid": "u", "labels": {"app": "web"}},
         "spec": {"nodeName": "n", "containers": [{"name": "c"}]},
         "status": {"podIPs": [{"ip": "10.1.2.3"}]}
@@ -14,14 +14,14 @@ fn pod() -> Pod {
 
 fn node() -> NodeInfo {
     let ips = ["192.0.2.1", "2001:db8::1"].map(|ip| ip.parse().unwrap()).into();
-    NodeInfo { ips, allocatable: serde_json::from_value(json!({"cpu": "4", "hugepages-2Mi": "1Gi"})).unwrap() }
+    NodeInfo { ips, allocatable: skep_codec::from_value(json!({"cpu": "4", "hugepages-2Mi": "1Gi"})).unwrap() }
 }
 
 fn build_env(container: serde_json::Value, links: &BTreeMap<String, String>) -> Result<Vec<(String, String)>, Error> {
     let mut sources = Sources::default();
-    let map = serde_json::from_value(json!({"metadata": {"name": "m"}, "data": {"K": "v"}})).unwrap();
+    let map = skep_codec::from_value(json!({"metadata": {"name": "m"}, "data": {"K": "v"}})).unwrap();
     sources.config_maps.insert("m".to_owned(), Some(map));
-    let container: Container = serde_json::from_value(container).unwrap();
+    let container: Container = skep_codec::from_value(container).unwrap();
     build(&pod(), &container, &sources, links, &node())
 }
 
@@ -57,9 +57,9 @@ fn the_downward_api_has_upstreams_values() {
     let of = |path| field(&pod, &node(), path).unwrap();
     assert_eq!([of("status.hostIP"), of("status.hostIPs")], ["192.0.2.1", "192.0.2.1,2001:db8::1"]);
     assert_eq!(of("metadata.annotations"), concat!(r#"a="'\"\n\x00\x1b\u00a0e"#, "\u{301}", r#"\U000e0001""#));
-    let unlimited = serde_json::from_value(json!({"name": "c", "resources": {"limits": {"cpu": "0"}}})).unwrap();
+    let unlimited = skep_codec::from_value(json!({"name": "c", "resources": {"limits": {"cpu": "0"}}})).unwrap();
     for (name, expected) in [("limits.cpu", "4"), ("limits.hugepages-2Mi", "0")] {
-        let reference = serde_json::from_value(json!({"resource": name})).unwrap();
+        let reference = skep_codec::from_value(json!({"resource": name})).unwrap();
         assert_eq!(resource(&pod, &unlimited, &node(), &reference).unwrap(), expected);
     }
 }
@@ -92,7 +92,7 @@ fn services(all: &[(&str, &str, serde_json::Value)]) -> Services {
             "metadata": {"name": name, "namespace": namespace, "resourceVersion": version.to_string()},
             "spec": {"clusterIP": ip, "ports": ports}
         });
-        informer.record(serde_json::from_value(service).unwrap());
+        informer.record(skep_codec::from_value(service).unwrap());
     }
     Services::new(informer)
 }

@@ -69,7 +69,8 @@ fn container_limits(pod: &Pod) -> impl Iterator<Item = (&str, &Quantity)> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
 

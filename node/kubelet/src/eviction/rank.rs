@@ -59,7 +59,8 @@ pub(super) fn message(threshold: &Threshold, available: u64, evicted: &Candidate
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

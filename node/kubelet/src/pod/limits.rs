@@ -54,7 +54,7 @@ mod tests {
             ("hostPort:", POD_HOST_PORTS_MAX, |len| with("ports", json!({"hostPort": 80}), len)),
         ];
         for (field, limit, spec) in cases {
-            let excess = |len| excess(&serde_json::from_value(spec(len)).unwrap());
+            let excess = |len| excess(&skep_codec::from_value(spec(len)).unwrap());
             assert_eq!(excess(limit), None);
             assert!(excess(limit + 1).unwrap().contains(field), "{field}");
         }

@@ -11,7 +11,6 @@ use std::time::SystemTime;
 use anyhow::Context as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Toleration};
-use serde::Deserialize as _;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
@@ -145,7 +144,7 @@ fn parse(text: &str, path: &Path, node: &str, check: CheckPod) -> Result<Pod, St
     texts(&mut value["spec"], false);
     let digest = Sha256::digest(format!("{node}\n{}\n{value}", path.display()));
     let hash: String = digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
-    let mut pod: Pod = Pod::deserialize(&value).map_err(|error| error.to_string())?;
+    let mut pod: Pod = skep_codec::from_value(value.clone()).map_err(|error| error.to_string())?;
 
     let spec = pod.spec.as_mut().ok_or("spec: required")?;
     skep_kubernetes::poddefaults::default_spec(spec);

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     fn status(value: Value) -> PodStatus {
-        serde_json::from_value(value).unwrap()
+        skep_codec::from_value(value).unwrap()
     }
 
     #[test]

@@ -254,7 +254,7 @@ mod tests {
         let record = get(async move |headers: http::HeaderMap| sender.send(headers).await.unwrap());
         let server = tokio::spawn(axum::serve(listener, Router::new().route("/", record)).into_future());
         let action = serde_json::json!({"scheme": "HTTPS", "port": port, "httpHeaders": [{"name": "Authorization", "value": "a"}]});
-        let action = serde_json::from_value(action).unwrap();
+        let action = skep_codec::from_value(action).unwrap();
         let target = HttpTarget::of(&action, &Container::default(), Some([127, 0, 0, 1].into())).unwrap();
         let error = target.get(Duration::from_secs(60)).await.unwrap_err();
         assert!(error.ends_with("server gave HTTP response to HTTPS client"), "{error}");

@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn a_command_gets_the_variables_of_the_spec() {
-        let container = serde_json::from_value(json!({"name": "c", "env": [{"name": "PORT", "value": "80"}]})).unwrap();
+        let container = skep_codec::from_value(json!({"name": "c", "env": [{"name": "PORT", "value": "80"}]})).unwrap();
         let command = ["localhost:$(PORT)", "$(hostname)"].map(str::to_owned);
         assert_eq!(expand_command(&command, &container).unwrap(), ["localhost:80", "$(hostname)"]);
     }

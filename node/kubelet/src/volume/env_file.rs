@@ -79,7 +79,7 @@ mod tests {
         File::create(volume.join("huge")).unwrap().set_len(1 << 40).unwrap();
         let value = |path: &str| {
             let source = json!({"fileKeyRef": {"volumeName": "v", "path": path, "key": "K"}});
-            let container = serde_json::from_value(json!({"name": "c", "env": [{"name": "A", "valueFrom": source}]}));
+            let container = skep_codec::from_value(json!({"name": "c", "env": [{"name": "A", "valueFrom": source}]}));
             let files = read_env_files(dir.path(), &container.unwrap());
             files.map(|files| files.values().next().unwrap().get("K").unwrap().map(str::to_owned))
         };

@@ -74,7 +74,7 @@ mod tests {
         ];
         let mounts = mounts.map(|(name, path)| json!({"name": name, "mountPath": path}));
         let spec = json!({"containers": [], "initContainers": [{"name": "c", "volumeMounts": mounts}]});
-        let pod = serde_json::from_value(json!({"spec": spec})).unwrap();
+        let pod = skep_codec::from_value(json!({"spec": spec})).unwrap();
         assert_eq!(mount_points(&pod, "outer"), ["a/b", "more"].map(PathBuf::from).into());
         assert_eq!(mount_points(&pod, "inner"), [PathBuf::from("deep")].into());
     }

@@ -192,7 +192,8 @@ fn secret_data(object: &Secret) -> BTreeMap<&str, &[u8]> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -289,7 +289,8 @@ async fn decision(request: &MountRequest<'_>, name: &str) -> Option<PodCertifica
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

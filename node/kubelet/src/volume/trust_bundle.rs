@@ -106,7 +106,8 @@ pub(super) fn encode(label: &str, der: Vec<u8>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
 

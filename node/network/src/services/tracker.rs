@@ -265,7 +265,7 @@ mod tests {
             "spec": { "clusterIP": "10.96.0.5", "clusterIPs": ["10.96.0.5"], "type": "ClusterIP",
                 "ports": [{ "port": 80, "protocol": "TCP", "targetPort": 8080 }] },
         });
-        serde_json::from_value(json).unwrap()
+        skep_codec::from_value(json).unwrap()
     }
 
     fn slice(service: &str, address: &str, trigger: &str) -> Arc<EndpointSlice> {
@@ -276,7 +276,7 @@ mod tests {
             "endpoints": [{ "addresses": [address], "conditions": { "ready": true } }],
             "ports": [{ "port": 8080, "protocol": "TCP", "name": "" }],
         });
-        serde_json::from_value(json).unwrap()
+        skep_codec::from_value(json).unwrap()
     }
 
     fn listed(tracker: &mut ServiceTracker) {

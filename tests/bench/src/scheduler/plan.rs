@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
-use serde_json::from_value;
+use skep_codec::from_value;
 use skep_scheduler::{
     Budgets, Candidate, Config, Cycle, Handle, Hints, PodInfo, Profile, Snapshot, default_plugins, plan,
     plan_preemption,

@@ -11,7 +11,7 @@ mod table;
 
 use std::collections::BTreeMap;
 
-use serde_json::from_value;
+use skep_codec::from_value;
 use skep_netmodel::{HostPort, HostPorts, Model, NodeIdentity, ObjectName};
 use skep_netns::{Cluster, Member};
 

@@ -67,7 +67,7 @@ impl Stage {
 
     fn set_namespace(&mut self, name: &str, mut labels: Value) {
         labels["kubernetes.io/metadata.name"] = name.into();
-        let object: Namespace = serde_json::from_value(json!({"metadata": {"name": name, "labels": labels}})).unwrap();
+        let object: Namespace = skep_codec::from_value(json!({"metadata": {"name": name, "labels": labels}})).unwrap();
         self.model.upsert_namespace(&object);
         self.cluster.namespaces.retain(|one| one.metadata.name.as_deref() != Some(name));
         self.cluster.namespaces.push(object);
@@ -76,7 +76,7 @@ impl Stage {
     fn set_pod(&mut self, namespace: &str, name: &str, labels: Value) {
         let port = |number: u16, protocol: &str| json!({"name": format!("serve-{number}-{}", protocol.to_lowercase()), "containerPort": number, "protocol": protocol});
         let ports = [port(80, "TCP"), port(81, "TCP"), port(80, "UDP"), port(81, "UDP")];
-        let object: Pod = serde_json::from_value(json!({
+        let object: Pod = skep_codec::from_value(json!({
             "metadata": {"namespace": namespace, "name": name, "labels": labels},
             "spec": {"containers": [{"name": "c", "ports": ports}]},
             "status": {"phase": "Running", "podIPs": [{"ip": self.address(namespace, name).to_string()}]},
@@ -92,7 +92,7 @@ impl Stage {
 
     fn set_policy(&mut self, namespace: &str, name: &str, spec: &Value) {
         let value = json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec});
-        let object: NetworkPolicy = serde_json::from_value(value).unwrap();
+        let object: NetworkPolicy = skep_codec::from_value(value).unwrap();
         self.model.upsert_policy(&object);
         self.forget(namespace, name);
         self.cluster.policies.push(object);
@@ -100,7 +100,7 @@ impl Stage {
 
     fn set_cluster_policy(&mut self, name: &str, spec: &Value) {
         let object: ClusterNetworkPolicy =
-            serde_json::from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap();
+            skep_codec::from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap();
         self.model.upsert_cluster_policy(&object);
         self.cluster.cluster_policies.retain(|one| one.metadata.name.as_deref() != Some(name));
         self.cluster.cluster_policies.push(object);

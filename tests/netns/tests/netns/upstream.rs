@@ -39,7 +39,7 @@ impl Served {
                 {"name": "tcp", "port": 80, "protocol": "TCP"}, {"name": "udp", "port": 80, "protocol": "UDP"}]},
         });
         merge(&mut object, more);
-        self.write(|model| model.upsert_service(&serde_json::from_value(object).unwrap()));
+        self.write(|model| model.upsert_service(&skep_codec::from_value(object).unwrap()));
     }
 
     /// The endpoints of a Service.
@@ -50,7 +50,7 @@ impl Served {
             "ports": [{"name": "tcp", "port": POD_PORT, "protocol": "TCP"},
                 {"name": "udp", "port": POD_PORT, "protocol": "UDP"}],
         });
-        self.write(|model| model.upsert_slice(&serde_json::from_value(object).unwrap()));
+        self.write(|model| model.upsert_slice(&skep_codec::from_value(object).unwrap()));
     }
 
     fn pod(&self, number: usize) -> Value {

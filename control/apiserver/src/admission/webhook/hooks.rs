@@ -122,7 +122,7 @@ impl EventHandler for Hooks {
     }
 
     fn changed(&self, key: &str, now: Option<&Cached>) {
-        let read = |object: &Cached| serde_json::from_slice::<Configuration>(object.bytes()).ok();
+        let read = |object: &Cached| skep_codec::from_slice::<Configuration>(object.bytes()).ok();
         let hooks = now.and_then(read).map(|found| found.webhooks).unwrap_or_default();
         self.change(|configurations| {
             let hooks = hooks.into_iter().map(|hook| Arc::new(Hook::new(key, hook))).collect();
@@ -134,7 +134,8 @@ impl EventHandler for Hooks {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -179,7 +179,7 @@ mod tests {
 
     fn verdict(response: Value, mutating: bool) -> Result<Verdict, String> {
         let answer = json!({"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1", "response": response});
-        verify(serde_json::from_value(answer).unwrap(), "v1", "u", mutating)
+        verify(skep_codec::from_value(answer).unwrap(), "v1", "u", mutating)
     }
 
     #[test]
@@ -206,10 +206,10 @@ mod tests {
         ] {
             assert_eq!(verdict(response, mutating).unwrap_err(), why);
         }
-        let bare: Answer = serde_json::from_value(json!({"response": {"uid": "u", "allowed": true}})).unwrap();
+        let bare: Answer = skep_codec::from_value(json!({"response": {"uid": "u", "allowed": true}})).unwrap();
         let why = "expected webhook response of admission.k8s.io/v1, Kind=AdmissionReview, got /, Kind=";
         assert_eq!(verify(bare, "v1", "u", true).unwrap_err(), why);
-        let old: Answer = serde_json::from_value(json!({"response": {"allowed": true, "patch": patch}})).unwrap();
+        let old: Answer = skep_codec::from_value(json!({"response": {"allowed": true, "patch": patch}})).unwrap();
         assert_eq!(verify(old, "v1beta1", "u", true).unwrap().patch().unwrap().0.len(), 1);
         let other = verdict(json!({"uid": "u", "patch": patch, "patchType": "X"}), true).unwrap();
         assert_eq!(other.patch(), Err(Failure("unsupported patch type \"X\"".to_owned())));
@@ -220,7 +220,7 @@ mod tests {
     #[test]
     fn denials_have_upstreams_words() {
         let text = |status: Value| {
-            let error = denied("a.b.c", serde_json::from_value(status).unwrap());
+            let error = denied("a.b.c", skep_codec::from_value(status).unwrap());
             (error.code().as_u16(), error.to_string())
         };
         let denied = |why: &str| format!("admission webhook \"a.b.c\" denied the request{why}");

@@ -1,5 +1,6 @@
 use proptest::prelude::*;
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
+use skep_codec::from_value;
 
 use super::*;
 

@@ -1,7 +1,8 @@
 mod rollouts;
 mod world;
 
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
+use skep_codec::from_value;
 
 use super::*;
 use world::{BROKEN, World};

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
+use skep_codec::from_value;
 use skep_registry::{available_volumes, claim_class, claim_ref, is_bound_to, volume_name};
 
 use super::*;

@@ -162,7 +162,7 @@ fn text(value: &impl Serialize) -> Option<String> {
 
 /// Reads an annotation. Like upstream, ignores a malformed one.
 fn read<T: DeserializeOwned>(text: Option<&String>) -> Option<T> {
-    serde_json::from_value(skep_json::parse(text?.as_bytes()).ok()?).ok()
+    skep_codec::from_value(skep_json::parse(text?.as_bytes()).ok()?).ok()
 }
 
 /// Metrics as the JSON of `autoscaling/v1`, or `None` if there are none.
@@ -173,7 +173,7 @@ fn older_list(metrics: &[impl Serialize]) -> Option<String> {
 
 fn metrics_of<T: DeserializeOwned>(text: Option<&String>) -> Vec<T> {
     let older: Vec<Value> = read(text).unwrap_or_default();
-    older.into_iter().filter_map(|metric| serde_json::from_value(newer(metric)).ok()).collect()
+    older.into_iter().filter_map(|metric| skep_codec::from_value(newer(metric)).ok()).collect()
 }
 
 /// Fields of a metric's values: the name in `v1`, and the path below `target` or `current` in `v2`.

@@ -112,7 +112,7 @@ mod tests {
     fn refused(mut status: Value) -> Vec<String> {
         let container = json!({"name": "c", "resources": {"requests": {"example.com/gpu": "1"}}});
         let spec = json!({"containers": [container], "resourceClaims": [{"name": "a"}]});
-        let pod = |status| serde_json::from_value(json!({"spec": spec, "status": status})).unwrap();
+        let pod = |status| skep_codec::from_value(json!({"spec": spec, "status": status})).unwrap();
         status.as_object_mut().unwrap().entry("qosClass").or_insert("BestEffort".into());
         let errors = Errors::of(|errors| validate(errors, &pod(status), &pod(json!({"qosClass": "BestEffort"}))));
         errors.into_iter().map(|error| error.field).collect()

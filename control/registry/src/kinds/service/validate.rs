@@ -312,7 +312,7 @@ mod tests {
     #[test]
     fn an_update_may_keep_an_invalid_algorithm_but_not_set_one() {
         let with = |name: &str| -> Service {
-            serde_json::from_value(json!({"metadata": {"annotations": {skep_balancing::ALGORITHM: name}}})).unwrap()
+            skep_codec::from_value(json!({"metadata": {"annotations": {skep_balancing::ALGORITHM: name}}})).unwrap()
         };
         let errors = |new, old| Errors::of(|errors| balancing(errors, &with(new), Some(&with(old)))).len();
         assert_eq!([errors("wrr", "wrr"), errors("wlc", "wrr"), errors("maglev", "wrr")], [0, 1, 0]);

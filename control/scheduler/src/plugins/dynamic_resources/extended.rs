@@ -124,7 +124,8 @@ fn shares<'a>(pod: &'a Pod, resource: &str) -> Vec<Share<'a>> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

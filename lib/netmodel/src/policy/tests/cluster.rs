@@ -38,7 +38,7 @@ pub(super) fn policy() -> impl Strategy<Value = ClusterNetworkPolicy> {
     parts.prop_map(|(number, tier, priority, subject, ingress, egress)| {
         let spec =
             json!({"tier": tier, "priority": priority, "subject": subject, "ingress": ingress, "egress": egress});
-        serde_json::from_value(
+        skep_codec::from_value(
             json!({"metadata": {"name": format!("c{number}"), "annotations": audit(number)}, "spec": spec}),
         )
         .unwrap()
@@ -48,7 +48,7 @@ pub(super) fn policy() -> impl Strategy<Value = ClusterNetworkPolicy> {
 /// A policy of the tier Admin with egress rules for all pods.
 fn admin(egress: Value) -> ClusterNetworkPolicy {
     let spec = json!({"tier": "Admin", "subject": {"namespaces": {}}, "egress": egress});
-    serde_json::from_value(json!({"metadata": {"name": "admin"}, "spec": spec})).unwrap()
+    skep_codec::from_value(json!({"metadata": {"name": "admin"}, "spec": spec})).unwrap()
 }
 
 fn reaches(model: &PolicyModel, number: u64) -> bool {

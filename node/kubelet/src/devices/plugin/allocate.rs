@@ -216,7 +216,8 @@ pub(in super::super) async fn before_start(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

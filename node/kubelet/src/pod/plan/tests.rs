@@ -26,7 +26,7 @@ fn at(second: i64) -> Timestamp {
 }
 
 fn world(spec: serde_json::Value) -> World {
-    let pod: PodSpec = serde_json::from_value(spec).unwrap();
+    let pod: PodSpec = skep_codec::from_value(spec).unwrap();
     World {
         applied: Applied { pod: Some(resources_of(&pod)), ..Applied::default() },
         restarting: BTreeSet::new(),
@@ -130,7 +130,7 @@ fn with_cpu(cpu: &str, policy: &str) -> serde_json::Value {
 fn a_running_container_is_resized_in_place_before_others_start() {
     let mut world = world(with_cpu("2", "NotRequired")).sandbox("s", 0, true).has("a", 0, running());
     assert_eq!(world.lines(), ["start b 0"]);
-    let before: PodSpec = serde_json::from_value(with_cpu("1", "NotRequired")).unwrap();
+    let before: PodSpec = skep_codec::from_value(with_cpu("1", "NotRequired")).unwrap();
     world.applied = Applied { containers: resources_of(&before), pod: Some(resources_of(&before)) };
     assert_eq!(world.lines(), ["resize a"]);
     world.busy.insert(RESIZE.to_owned());
@@ -144,7 +144,7 @@ fn a_running_container_is_resized_in_place_before_others_start() {
 fn a_container_restarts_if_its_resize_policy_says_so() {
     let mut world = world(with_cpu("2", "RestartContainer")).sandbox("s", 0, true).has("a", 0, running());
     world = world.has("b", 0, running());
-    let before: PodSpec = serde_json::from_value(with_cpu("1", "RestartContainer")).unwrap();
+    let before: PodSpec = skep_codec::from_value(with_cpu("1", "RestartContainer")).unwrap();
     world.applied = Applied { containers: resources_of(&before), pod: Some(resources_of(&before)) };
     assert_eq!(world.lines(), ["stop a.0 Resized"]);
     // The container exits with 0 and still restarts, after the pod's cgroup is set.
@@ -298,7 +298,7 @@ fn old_instances_are_removed() {
 #[test]
 fn restart_counts_survive_removal_from_the_runtime() {
     let mut world = world(two()).sandbox("s", 0, true);
-    world.pod.status = serde_json::from_value(json!({"containerStatuses": [
+    world.pod.status = skep_codec::from_value(json!({"containerStatuses": [
         {"name": "a", "image": "", "imageID": "", "ready": true, "restartCount": 7, "containerID": "containerd://x"}
     ]}))
     .unwrap();

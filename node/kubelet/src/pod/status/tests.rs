@@ -26,7 +26,7 @@ struct World {
 
 fn world(spec: Value) -> World {
     World {
-        pod: serde_json::from_value(json!({
+        pod: skep_codec::from_value(json!({
             "metadata": {"name": "p", "namespace": "ns", "uid": "u", "generation": 2}, "spec": spec
         }))
         .unwrap(),
@@ -137,7 +137,7 @@ fn transition_times_move_only_with_their_condition() {
     let mut world = world(one()).sandbox(true).has("a", 0, running());
     world.pod.status = Some(PodStatus {
         start_time: Some(Time(at(5))),
-        conditions: serde_json::from_value(json!([
+        conditions: skep_codec::from_value(json!([
             {"type": "Ready", "status": "False", "lastTransitionTime": "2020-01-01T00:00:00Z"},
             {"type": "ContainersReady", "status": "True", "lastTransitionTime": "2020-01-01T00:00:00Z"},
             {"type": "PodScheduled", "status": "True", "lastTransitionTime": "2020-01-01T00:00:00Z"}
@@ -147,7 +147,7 @@ fn transition_times_move_only_with_their_condition() {
     });
     let status = world.build();
     assert_eq!(status.start_time, Some(Time(at(5))));
-    let old: Time = serde_json::from_value(json!("2020-01-01T00:00:00Z")).unwrap();
+    let old: Time = skep_codec::from_value(json!("2020-01-01T00:00:00Z")).unwrap();
     let time = |type_: &str| {
         let held = status.conditions.iter().flatten().find(|condition| condition.type_ == type_).unwrap();
         held.last_transition_time.clone().unwrap()
@@ -289,7 +289,7 @@ fn gates_hold_back_readiness() {
     world.ready.insert("a.0".to_owned());
     assert!(world.summary().contains("Ready=F ContainersReady=T"));
     world.pod.status =
-        serde_json::from_value(json!({"conditions": [{"type": "x.io/gate", "status": "True"}]})).unwrap();
+        skep_codec::from_value(json!({"conditions": [{"type": "x.io/gate", "status": "True"}]})).unwrap();
     assert!(world.summary().contains("Ready=T ContainersReady=T"));
 }
 
@@ -297,7 +297,7 @@ fn gates_hold_back_readiness() {
 fn status_of_lost_containers_is_kept_from_the_api() {
     let mut world = world(one()).sandbox(false);
     world.stop = true;
-    world.pod.status = serde_json::from_value(json!({"phase": "Running", "containerStatuses": [{
+    world.pod.status = skep_codec::from_value(json!({"phase": "Running", "containerStatuses": [{
         "name": "a", "image": "i", "imageID": "", "ready": true, "restartCount": 3, "containerID": "containerd://x",
         "state": {"running": {}}
     }]}))
@@ -313,7 +313,7 @@ fn a_resize_is_reported_until_it_is_complete() {
     let of = |cpu: &str| json!({"requests": {"cpu": cpu}});
     let mut world = world(json!({"containers": [{"name": "a", "resources": of("2")}]})).sandbox(true);
     world = world.has("a", 0, State::Running { started: at(1) });
-    world.applied.containers.insert("a".to_owned(), serde_json::from_value(of("1")).unwrap());
+    world.applied.containers.insert("a".to_owned(), skep_codec::from_value(of("1")).unwrap());
     world.resizing = Some(2);
     world.deferred = Some(Deferred { generation: 3, reason: "Deferred", message: "too much".to_owned() });
     let status = serde_json::to_value(world.build()).unwrap();

@@ -169,7 +169,8 @@ fn with_result(
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::core::v1::Volume;
-    use serde_json::{from_value, json};
+    use serde_json::json;
+    use skep_codec::from_value;
 
     use super::*;
 

@@ -102,7 +102,7 @@ fn definition() -> serde_json::Result<CustomResourceDefinition> {
         "colour": {"type": "string"}, "gardener": {"type": "string"}, "observedGeneration": {"type": "integer"}}})
     };
     let properties = json!({"spec": text(&["colour"]), "status": text(&["observedGeneration", "gardener"])});
-    serde_json::from_value(json!({
+    skep_codec::from_value(json!({
         "metadata": {"name": DEFINITION},
         "spec": {
             "group": "garden.example.com",

@@ -63,7 +63,7 @@ fn a_policy_in_audit_mode_reports_what_it_would_deny() {
     let mut stage = Stage::new();
     let spec = json!({"podSelector": {}, "ingress": [{"ports": [{"port": 80}]}]});
     let metadata = json!({"namespace": "x", "name": "web", "annotations": {AUDIT: "true"}});
-    stage.model.upsert_policy(&serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap());
+    stage.model.upsert_policy(&skep_codec::from_value(json!({"metadata": metadata, "spec": spec})).unwrap());
     stage.write();
     let mut events = watch(&stage.world, &[FlowWatch { verdicts: FLOW_AUDITED.into(), ..FlowWatch::default() }]);
     for port in [80, 81] {

@@ -4,8 +4,9 @@ use std::io::Write as _;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
 use skep_abi::Metric::{self, DropNodeEgressPolicy as EGRESS, DropNodeIngressPolicy as INGRESS};
+use skep_codec::from_value;
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
 use skep_netmodel::{ClusterNetworkPolicy, PolicyModel, Protocol};
 use skep_netns::{

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
 use skep_abi::Metric;
+use skep_codec::from_value;
 use skep_netmodel::PolicyModel;
 use skep_netns::{Cluster, Member, Setup, call, there_and_back};
 use skep_testkit::wait_until;

@@ -3,7 +3,8 @@
 
 use std::collections::HashSet;
 
-use serde_json::{from_value, json, to_value};
+use serde_json::{json, to_value};
+use skep_codec::from_value;
 use skep_registry::Registry;
 
 use super::*;

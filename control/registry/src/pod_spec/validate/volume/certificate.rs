@@ -99,7 +99,8 @@ fn validate_pod_certificate(errors: &mut Errors, path: &Path<'_>, source: &PodCe
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, json};
+    use skep_codec::from_value;
 
     use super::*;
     use crate::field::texts;
