@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use rocksdb::WriteBatch;
 use serde::{Deserialize, Serialize};
 use skep_supervisor::fail_stop_future;
@@ -57,7 +58,14 @@ struct Queues {
     forwards: mpsc::Receiver<Forwarded>,
 }
 
-pub(crate) async fn open(options: &Options) -> Result<(Arc<Running>, Closing), OpenError> {
+#[inline(never)]
+pub(crate) fn open(options: &Options) -> BoxFuture<'_, Result<(Arc<Running>, Closing), OpenError>> {
+    // An async function is compiled in each crate that polls it, and this one contains all of
+    // openraft. A boxed one is compiled here.
+    Box::pin(open_member(options))
+}
+
+async fn open_member(options: &Options) -> Result<(Arc<Running>, Closing), OpenError> {
     let for_database = options.clone();
     let Opened { state, snapshots, machine, closed } =
         blocking(move || open_database(&for_database)).await.map_err(|source| disk_error(&options.dir, &source))??;
