@@ -3,6 +3,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "0 3 * * *"
 permissions:
   contents: read
 jobs:
@@ -16,4 +18,4 @@ jobs:
       volumes: [/tmp, /var/lib/skep]
     steps:
       - uses: actions/checkout@v4
-      - run: ./x test --lint
+      - run: ./x test --lint ${{ github.event_name == 'schedule' && '--all' || '' }}

@@ -118,7 +118,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let profile = if args.dev { Profile::Dev } else { Profile::Release };
     if !args.built {
         match args.name {
-            Name::Churn => build::prepare()?,
+            Name::Churn => {}
             Name::Dispatch => build::binaries(profile, &["skep", "skep-lab"])?,
             _ => {
                 build::binaries(profile, &["skep", "skep-lab", "skep-echo", "skep-bench"])?;

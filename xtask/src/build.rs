@@ -10,9 +10,10 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, Result};
 
 use crate::arch::Arch;
+use crate::rocksdb::Library;
 use crate::shell::{self, read};
 use crate::steps::step;
-use crate::{ebpf, paths, rocksdb};
+use crate::{ebpf, paths};
 
 /// The binaries that are released, all of which the end-to-end tests start.
 pub(crate) const RELEASED: [&str; 3] = ["skep", "skep-lab", "skep-echo"];
@@ -42,6 +43,26 @@ pub(crate) enum Profile {
 }
 
 impl Profile {
+    /// Returns `cargo build` for this profile, after providing RocksDB and the eBPF programs.
+    pub(crate) fn cargo_build(self) -> Result<Command> {
+        self.cargo_build_with(if self == Profile::Release {
+            Library::Released(Arch::NATIVE)
+        } else {
+            Library::Development
+        })
+    }
+
+    fn cargo_build_with(self, rocksdb: Library) -> Result<Command> {
+        ebpf::refresh()?;
+        let mut command = shell::cargo();
+        // With `--workspace`, features match in every build, and nothing is compiled twice.
+        command.args(["build", "--locked", "--workspace"]).env("ROCKSDB_LIB_DIR", rocksdb.ensure()?);
+        if self == Profile::Release {
+            command.args(["--release", "--features=skep/jemalloc,skep-lab/jemalloc"]);
+        }
+        Ok(command)
+    }
+
     fn directory(self) -> &'static str {
         if self == Profile::Release { "release" } else { "debug" }
     }
@@ -66,7 +87,7 @@ pub(crate) fn binary(name: &str, profile: Profile) -> PathBuf {
 /// Builds what cargo does not: RocksDB, and the eBPF programs if their source has changed.
 pub(crate) fn prepare() -> Result<()> {
     ebpf::refresh()?;
-    rocksdb::ensure(Arch::NATIVE)
+    Library::Development.ensure().map(drop)
 }
 
 /// Replaces this process with cargo.
@@ -82,28 +103,19 @@ pub(crate) fn run(profile: Profile) -> Result<()> {
 
 /// Builds some of the workspace's binaries.
 pub(crate) fn binaries(profile: Profile, names: &[&str]) -> Result<()> {
-    prepare()?;
-    let mut command = shell::cargo();
-    // Build with `--workspace`, so that features match in every build and nothing is compiled
-    // twice.
-    command.args(["build", "--locked", "--workspace"]);
+    let mut command = profile.cargo_build()?;
     command.args(names.iter().flat_map(|name| ["--bin", name]));
-    if profile == Profile::Release {
-        command.arg("--release");
-    }
     step("compile Skep and its dependencies", || shell::run(&mut command)).context("build skep")
 }
 
 /// Builds `skep`, `skep-lab` and `skep-echo` with the C and C++ libraries linked statically.
 /// Returns their directory.
 pub(crate) fn static_binaries(arch: Arch, profile: Profile) -> Result<PathBuf> {
-    ebpf::refresh()?;
     let target = arch.target();
     let sysroot = PathBuf::from(read(Command::new("rustc").arg("--print=sysroot"))?.trim()).join("lib/rustlib");
     if !sysroot.join(&target).exists() {
         shell::run(Command::new("rustup").args(["target", "add", &target]))?;
     }
-    rocksdb::ensure(arch)?;
     // RocksDB's crate asks for the shared C++ library. The linker looks here first.
     let libraries = paths::cache().join("static").join(arch.name());
     fs::create_dir_all(&libraries)?;
@@ -117,11 +129,9 @@ pub(crate) fn static_binaries(arch: Arch, profile: Profile) -> Result<PathBuf> {
         "-Clink-arg=-fuse-ld=lld",
         "-Clink-arg=-Wl,--icf=all,--pack-dyn-relocs=relr,--build-id=sha1",
     ];
-    let mut command = shell::cargo();
-    command.args(["build", "--locked", "--workspace", "--target", &target]);
-    command.args(RELEASED.into_iter().flat_map(|name| ["--bin", name]));
-    command.args((profile == Profile::Release).then_some("--release"));
-    command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\u{1f}")).env("ROCKSDB_LIB_DIR", rocksdb::directory(arch)?);
+    let mut command = profile.cargo_build_with(Library::Released(arch))?;
+    command.args(["--target", &target]).args(RELEASED.into_iter().flat_map(|name| ["--bin", name]));
+    command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\u{1f}"));
     command.env(format!("CARGO_TARGET_{}_LINKER", target.to_uppercase().replace('-', "_")), arch.tool("gcc"));
     if arch == Arch::Arm64 {
         // jemalloc aborts on a kernel with larger pages than it was built for. This covers 64 KiB.

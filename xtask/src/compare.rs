@@ -7,10 +7,11 @@ mod programs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 
 use crate::build::Profile;
-use crate::{build, debian, paths, shell};
+use crate::steps::step;
+use crate::{build, debian, paths, shell, tools};
 
 /// The newest CoreDNS that conda-forge has.
 const COREDNS: &str = "1.8.4";
@@ -87,10 +88,7 @@ fn install(package: &str, version: &str, binary: &str) -> Result<PathBuf> {
     let prefix = paths::cache().join(format!("tools/{package}-{version}"));
     let binary = prefix.join(binary);
     if !binary.exists() {
-        let mut conda = Command::new("micromamba");
-        conda.args(["create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge", "--prefix"]);
-        conda.arg(&prefix).arg(format!("{package}=={version}"));
-        shell::run(&mut conda).with_context(|| format!("install {package}"))?;
+        step(&format!("install {package}"), || tools::conda(&prefix, &[&format!("{package}=={version}")]))?;
     }
     Ok(binary)
 }

@@ -9,6 +9,7 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, Result};
 
 use crate::shell::{self, cargo, say};
+use crate::steps::step;
 use crate::{build, docs, ebpf, paths, tools};
 
 /// The oldest version of cargo-deny that is known to read deny.toml.
@@ -28,26 +29,26 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     build::prepare()?;
     let mut failed = Vec::new();
-    let mut check = |name: &str, result: Result<()>| {
-        if let Err(error) = result {
+    let mut check = |name: &str, linter: &dyn Fn() -> Result<()>| {
+        if let Err(error) = step(&format!("lint: {name}"), linter) {
             eprintln!("{error:#}\n");
             failed.push(name.to_owned());
         }
     };
-    check("layers", layers::check());
-    check("size", size::check());
-    check("fmt", fmt(args.fix));
-    check("generated docs", docs::check(&paths::root()));
+    check("layers", &layers::check);
+    check("size", &size::check);
+    check("fmt", &|| fmt(args.fix));
+    check("generated docs", &|| docs::check(&paths::root()));
     if shell::is_ci() {
-        check("eBPF objects", ebpf::verify());
+        check("eBPF objects", &ebpf::verify);
     }
-    check("clippy", clippy());
-    check("eBPF clippy", ebpf::clippy());
-    check("rustdoc", rustdoc());
+    check("clippy", &clippy);
+    check("eBPF clippy", &ebpf::clippy);
+    check("rustdoc", &rustdoc);
     if !args.untimed {
-        check("budget", budget());
+        check("budget", &budget);
     }
-    check("deny", deny());
+    check("deny", &deny);
     if failed.is_empty() {
         say("lint: ok");
         return Ok(ExitCode::SUCCESS);

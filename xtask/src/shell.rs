@@ -4,14 +4,14 @@ use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result, bail};
 
-use crate::arch::Arch;
-use crate::{paths, rocksdb};
+use crate::paths;
+use crate::rocksdb::Library;
 
-/// Returns a `cargo` command that links the RocksDB from [`rocksdb::ensure`].
+/// Returns a `cargo` command that links [`Library::Development`].
 pub(crate) fn cargo() -> Command {
     let mut command = Command::new("cargo");
     command.current_dir(paths::root());
-    if let Ok(directory) = rocksdb::directory(Arch::NATIVE) {
+    if let Ok(directory) = Library::Development.directory() {
         command.env("ROCKSDB_LIB_DIR", directory).env("ROCKSDB_STATIC", "1");
     }
     command

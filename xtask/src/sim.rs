@@ -4,6 +4,8 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 
+use crate::arch::Arch;
+use crate::rocksdb::Library;
 use crate::shell::cargo;
 
 #[derive(clap::Args)]
@@ -21,6 +23,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let mut command = cargo();
+    command.env("ROCKSDB_LIB_DIR", Library::Released(Arch::NATIVE).ensure()?);
     command.args(["run", "--locked", "--profile", "sim", "--package", "skep-sim", "--"]);
     let numbers = [("--seeds", args.seeds), ("--seed", args.seed)];
     for (name, number) in numbers.into_iter().filter_map(|(name, number)| Some((name, number?))) {

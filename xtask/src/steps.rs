@@ -1,5 +1,6 @@
 //! Times the steps of a command, to show where the minutes of a first run go.
 
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -9,6 +10,9 @@ use crate::shell::say;
 
 /// Shorter runs print no table.
 const LONG: Duration = Duration::from_mins(1);
+
+/// How often a running step prints a line.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 static STEPS: Mutex<Vec<(String, Duration)>> = Mutex::new(Vec::new());
 
@@ -23,13 +27,26 @@ pub(crate) fn begin() {
     add("compile this tool (xtask)", now.saturating_sub(packages));
 }
 
-/// Runs a step, and records its duration.
+/// Runs a step, reports its progress, and records its duration.
 pub(crate) fn step<T>(name: &str, f: impl FnOnce() -> Result<T>) -> Result<T> {
     say(name);
     let start = Instant::now();
-    let value = f()?;
+    let value = std::thread::scope(|scope| {
+        let (_running, ended) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                say(&format!("{name} ({} s)", start.elapsed().as_secs()));
+            }
+        });
+        f()
+    })?;
     add(name, start.elapsed());
     Ok(value)
+}
+
+/// Whether a line of output only says that a step is still running.
+pub(crate) fn is_progress(line: &str) -> bool {
+    line.starts_with("x: ") && line.ends_with(" s)")
 }
 
 /// Prints every step since the last call.

@@ -1,5 +1,6 @@
 //! `./x test`: builds what the tests need, and runs them with cargo-nextest.
 
+mod long;
 mod needs;
 
 use std::fs::{self, File};
@@ -8,26 +9,35 @@ use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use skep_testkit::cluster::{self as testkit, Artifacts, Cluster};
-use skep_testkit::{Process, stop_on_signals, stopping, wait_until};
+use skep_testkit::shared::{CONCURRENT, PAIR, SINGLE};
+use skep_testkit::{Process, fleet, stop_on_signals, stopping, wait_until};
+use tempfile::TempDir;
 
 use crate::build::{self, Profile};
+use crate::demo::poll;
 use crate::shell::{self, cargo, say};
 use crate::steps::{self, step};
 use crate::{cluster, kubectl, paths, tools};
 
 /// The oldest version that `.config/nextest.toml` accepts.
 const NEXTEST: &str = "0.9.132";
-/// The cluster that the end-to-end tests of a full run share.
-const SHARED: &str = "e2e-shared";
 /// Where the datapath's tests of a full run pass on their loaded programs.
 const PROGRAM_POOL: &str = "/sys/fs/bpf/skep-test-pool";
+/// Held by the run that has the shared clusters and the pool.
+const LOCK: &str = "/run/skep-test.lock";
 /// How long a child process may take to exit after a signal.
 const GRACE: Duration = Duration::from_secs(20);
 
 #[derive(clap::Args)]
+#[command(after_help = "Example: ./x test --all --lint")]
 pub(crate) struct Args {
+    /// Also run the long tests: the object fuzzer, many simulation seeds, systemd, a browser,
+    /// routers, other projects' clients, and tests with a cluster of their own. A name or a
+    /// filterset selects from these too.
+    #[arg(long)]
+    all: bool,
     /// Only this package, e.g. `skep-store`.
     #[arg(long, short)]
     package: Option<String>,
@@ -45,6 +55,10 @@ pub(crate) struct Args {
 }
 
 impl Args {
+    fn has_long(&self) -> bool {
+        self.all || self.name.is_some() || self.filterset.is_some()
+    }
+
     fn selects(&self, packages: &[&str]) -> bool {
         self.package.as_deref().is_none_or(|package| packages.contains(&package))
     }
@@ -60,7 +74,21 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let mut nextest = cargo();
     let artifacts = prepare(args, &binaries, &mut nextest)?;
     let threads = 2 * std::thread::available_parallelism().map_or(1, usize::from);
-    let filterset = format!("({}) & ({})", needs::filterset(), args.filterset.as_deref().unwrap_or("all()"));
+    let mut filterset =
+        format!("({}) & ({})", needs::filterset(args.has_long()), args.filterset.as_deref().unwrap_or("all()"));
+    let count = |filterset: &str| count(&binaries, filterset, args.name.as_deref());
+    let mut left = 0;
+    if !args.has_long() {
+        left = count(&long::filterset())?;
+        filterset = format!("({filterset}) - ({})", long::filterset());
+        nextest.env("SKEP_SHARED_CLUSTERS_ONLY", "1");
+    }
+    let runs = |tests: &str| count(&format!("({filterset}) & ({tests})")).map(|count| count > 0);
+    if runs(long::SIMULATIONS)? {
+        step("compile the optimized simulation", optimize_simulation)?;
+    }
+    let shares =
+        runs(if args.name.is_some() { "package(skep-e2e)" } else { "package(skep-e2e) | package(skep-netns)" })?;
     // With the list of binaries, nextest does not wait for clippy's lock on the target directory.
     nextest.args(["nextest", "run", "--binaries-metadata"]).arg(&binaries).args(["--filterset", &filterset]);
     if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
@@ -70,21 +98,25 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 
     stop_on_signals()?;
     let lint = args.lint.then(|| start_lint(&lint_log)).transpose()?;
-    // With fewer tests, each starts its own cluster.
-    let shares = args.name.is_none() && args.selects(&["skep-e2e"]) && nix::unistd::geteuid().is_root();
-    let (passed, mut summary, shared) = match artifacts.filter(|_| shares) {
-        Some(artifacts) => {
-            let shared = Shared::start(&artifacts)?;
-            nextest.env("SKEP_SHARED_CLUSTER", SHARED).env("SKEP_PROGRAM_POOL", PROGRAM_POOL);
-            let (passed, summary) = execute(&mut nextest)?;
-            (passed, summary, shared.finish())
+    let mut clusters = None;
+    if let Some(artifacts) = artifacts.filter(|_| shares) {
+        let clusters = clusters.insert(Shared::new()?);
+        nextest.env("SKEP_CLEANUP_ERRORS", clusters.cleanup_errors.path());
+        // With fewer tests, each starts its own cluster.
+        if args.name.is_none() {
+            clusters.start(&artifacts)?;
+            nextest.env("SKEP_SHARED_CLUSTER", CONCURRENT).env("SKEP_PROGRAM_POOL", PROGRAM_POOL);
         }
-        None => execute(&mut nextest).map(|(passed, summary)| (passed, summary, Ok(())))?,
-    };
+    }
+    let (passed, mut summary) = execute(&mut nextest)?;
+    if left > 0 {
+        summary += &format!("; {left} of the skipped are left to ./x test --all");
+    }
+    let shared = clusters.map_or(Ok(()), |clusters| step("check and remove the shared clusters", || clusters.finish()));
     let linted = lint.map_or(Ok(()), |lint| step("wait for the linters", || finish_lint(lint, &lint_log)));
 
     let mut code = if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE };
-    for (name, result) in [("the shared cluster's check", shared), ("the linters", linted)] {
+    for (name, result) in [("the shared clusters' check", shared), ("the linters", linted)] {
         if let Err(error) = result {
             say(&format!("{name} failed: {error:#}"));
             summary += &format!("; {name} failed");
@@ -108,7 +140,7 @@ fn prepare(args: &Args, binaries: &Path, nextest: &mut Command) -> Result<Option
             return Ok(Vec::new());
         }
         kubectl::path()?;
-        Ok(tools::variables())
+        Ok(tools::variables(args.has_long()))
     };
     let mut list = cargo();
     list.args(["nextest", "list", "--locked", "--tests", "--list-type=binaries-only", "--message-format=json"]);
@@ -121,14 +153,33 @@ fn prepare(args: &Args, binaries: &Path, nextest: &mut Command) -> Result<Option
         let downloads = scope.spawn(download);
         if starts_clusters { build::binaries(Profile::Dev, &build::RELEASED) } else { build::prepare() }?;
         step("compile the tests", || shell::run(list.stdout(File::create(binaries)?)))?;
-        nextest.envs(downloads.join().map_err(|_| anyhow!("the downloads panicked"))??);
+        let downloaded = || downloads.join().map_err(|_| anyhow!("the downloads panicked"))?;
+        nextest.envs(step("download the tests' tools", downloaded)?);
         Ok(())
     })?;
-    let artifacts = starts_clusters.then(|| cluster::artifacts(Profile::Dev)).transpose()?;
+    let artifacts =
+        starts_clusters.then(|| step("build the images", || cluster::artifacts(Profile::Dev))).transpose()?;
     if let Some(Artifacts { skep, kubectl, .. }) = &artifacts {
         nextest.env("SKEP_BIN", skep).env("SKEP_KUBECTL", kubectl).env("SKEP_IMAGES", paths::images());
     }
     Ok(artifacts)
+}
+
+/// Replaces the simulation's binary with one that is fast enough for hundreds of seeds.
+fn optimize_simulation() -> Result<()> {
+    let mut command = Profile::Dev.cargo_build()?;
+    command.args(["--bin", "skep-sim"]);
+    for package in ["openraft", "postcard", "skep-raft", "skep-sim", "skep-store"] {
+        command.arg(format!("--config=profile.dev.package.{package}.opt-level=1"));
+    }
+    shell::run(&mut command)
+}
+
+/// Counts the tests that match a filterset and a name.
+fn count(binaries: &Path, filterset: &str, name: Option<&str>) -> Result<usize> {
+    let mut list = cargo();
+    list.args(["nextest", "list", "--message-format=oneline", "--filterset", filterset, "--binaries-metadata"]);
+    Ok(shell::read(list.arg(binaries).args(name))?.lines().count())
 }
 
 /// Runs nextest. Returns whether all tests passed, and its summary line.
@@ -168,7 +219,7 @@ fn start_lint(log: &Path) -> Result<Process> {
 
 fn finish_lint(mut lint: Process, log: &Path) -> Result<()> {
     let passed = wait(&mut lint)?;
-    eprint!("{}", fs::read_to_string(log)?);
+    fs::read_to_string(log)?.lines().filter(|line| !steps::is_progress(line)).for_each(|line| eprintln!("{line}"));
     ensure!(passed, "see above");
     Ok(())
 }
@@ -181,22 +232,46 @@ pub(crate) fn remove_program_pool() -> Result<()> {
     }
 }
 
-/// The shared cluster. Dropping it removes the cluster, its state and the pool of programs.
-struct Shared(Option<Cluster>);
+/// The shared clusters and the pool of programs. Dropping this removes them.
+struct Shared {
+    concurrent: Option<Cluster>,
+    /// A file for each test after which its cluster could not be cleaned.
+    cleanup_errors: TempDir,
+    _lock: File,
+}
 
 impl Shared {
-    fn start(artifacts: &Artifacts) -> Result<Shared> {
-        // A run that was killed may have left the programs of another build.
-        remove_program_pool()?;
-        let mut shared = Shared(None);
-        let start = || Cluster::start(SHARED, artifacts, ([127, 0, 0, 1], 0).into());
-        shared.0 = Some(step("start the shared cluster", start)?);
-        Ok(shared)
+    fn new() -> Result<Shared> {
+        let lock = File::create(LOCK).with_context(|| format!("create {LOCK}"))?;
+        if lock.try_lock().is_err() {
+            step("wait for another ./x test, which uses the shared clusters", || {
+                poll("that run to end", Duration::from_hours(2), || Ok(lock.try_lock().ok()))
+            })?;
+        }
+        // A run that was killed may have left those of another build.
+        Self::remove()?;
+        Ok(Shared { concurrent: None, cleanup_errors: tempfile::tempdir()?, _lock: lock })
     }
 
-    /// Fails if the cluster does not answer, cannot delete a test's namespace, or has leaked.
+    /// Starts [`CONCURRENT`]. The first test that needs one of the other clusters starts it.
+    fn start(&mut self, artifacts: &Artifacts) -> Result<()> {
+        let start = || Cluster::start(CONCURRENT, artifacts, ([127, 0, 0, 1], 0).into());
+        self.concurrent = Some(step("start the shared cluster", start)?);
+        Ok(())
+    }
+
+    fn remove() -> Result<()> {
+        let skep = build::skep(Profile::Dev);
+        let clusters = testkit::remove(CONCURRENT, &skep).and(testkit::remove(SINGLE, &skep));
+        clusters.and(fleet::remove(PAIR, &skep)).and(remove_program_pool())
+    }
+
+    /// Fails if a cluster does not answer, cannot delete a test's objects, or has leaked.
     fn finish(self) -> Result<()> {
-        let Some(cluster) = self.0.as_ref().filter(|_| !stopping()) else { return Ok(()) };
+        if let Some(test) = fs::read_dir(&self.cleanup_errors)?.next().transpose()? {
+            bail!("clean up after {}: {}", test.file_name().display(), fs::read_to_string(test.path())?);
+        }
+        let Some(cluster) = self.concurrent.as_ref().filter(|_| !stopping()) else { return Ok(()) };
         let mut left = Vec::new();
         let clean = wait_until("the node to clean up", Duration::from_mins(2), || {
             let namespaces = cluster.kubectl(&["get", "namespaces", "--no-headers"])?;
@@ -206,15 +281,15 @@ impl Shared {
             }
             Ok(left.is_empty())
         });
-        clean.with_context(|| format!("left: {left:?}; {}", testkit::log_tail(SHARED)))
+        clean.with_context(|| format!("left: {left:?}; {}", testkit::log_tail(CONCURRENT)))
     }
 }
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        self.0 = None;
-        if let Err(error) = testkit::remove(SHARED, &build::skep(Profile::Dev)).and(remove_program_pool()) {
-            say(&format!("failed to remove the shared cluster; run ./x clean: {error:#}"));
+        self.concurrent = None;
+        if let Err(error) = Self::remove() {
+            say(&format!("failed to remove the shared clusters; run ./x clean: {error:#}"));
         }
     }
 }

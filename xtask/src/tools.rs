@@ -7,14 +7,27 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::shell::{self, say};
+use crate::steps::step;
 use crate::{debian, paths};
 
-/// Environment variables for tests: the name, the tool, and the path within the tool's directory.
-const VARIABLES: &[(&str, &Tool, &str)] =
-    &[("SKEP_HELM", &HELM, "helm"), ("SKEP_KUBECTL_OLD", &HELM, "kubectl"), ("SKEP_PYTHONPATH", &PYTHON, "")];
+/// An environment variable of the tests, and the function that downloads what it points to.
+type Variable = (&'static str, fn() -> Result<PathBuf>);
+
+const VARIABLES: &[Variable] = &[("SKEP_ETCD", debian::etcd)];
+
+/// Variables that only long tests read.
+const LONG_VARIABLES: &[Variable] = &[
+    ("SKEP_HELM", || Ok(HELM.directory()?.join("helm"))),
+    ("SKEP_KUBECTL_OLD", || Ok(HELM.directory()?.join("kubectl"))),
+    ("SKEP_PYTHONPATH", || PYTHON.directory()),
+    ("SKEP_APPLICATIONS", debian::archive),
+    ("SKEP_CONTAINERD", debian::containerd),
+    ("SKEP_BIRD", || debian::root("bird2")),
+    ("SKEP_FRR", || debian::root("frr")),
+];
 
 /// Helm, and an older kubectl.
 pub(crate) const HELM: Tool =
@@ -46,20 +59,10 @@ pub(crate) struct Tool {
 
 /// Returns each variable with its path. An unavailable tool is omitted: its tests fail and name the
 /// variable, and the others run.
-pub(crate) fn variables() -> Vec<(&'static str, PathBuf)> {
-    let tools = VARIABLES
-        .iter()
-        .map(|(variable, tool, path)| (*variable, tool.directory().map(|directory| directory.join(path))));
+pub(crate) fn variables(has_long: bool) -> Vec<(&'static str, PathBuf)> {
     let mut variables = Vec::new();
-    let packages = [
-        ("SKEP_APPLICATIONS", debian::archive()),
-        ("SKEP_ETCD", debian::etcd()),
-        ("SKEP_CONTAINERD", debian::containerd()),
-        ("SKEP_BIRD", debian::root("bird2")),
-        ("SKEP_FRR", debian::root("frr")),
-    ];
-    for (variable, path) in tools.chain(packages) {
-        match path {
+    for &(variable, download) in VARIABLES.iter().chain(LONG_VARIABLES.iter().filter(|_| has_long)) {
+        match download() {
             Ok(path) => variables.push((variable, path)),
             Err(error) => say(&format!("failed to set up {variable}; tests that need it will fail: {error:#}")),
         }
@@ -77,18 +80,24 @@ pub(crate) fn ensure_subcommand(name: &str, version: &str) -> Result<()> {
     }
     let tools = paths::cache().join("tools");
     let (prefix, link) = (tools.join(format!("{name}-{version}")), tools.join("bin").join(name));
-    let mut conda = Command::new("micromamba");
-    conda.args(["create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge", "--prefix"]);
-    if shell::read(conda.arg(&prefix).arg(format!("{name}=={version}"))).is_err() {
-        say(&format!("compiling {name} (some minutes)"));
+    if step(&format!("look for a package of {name}"), || conda(&prefix, &[&format!("{name}=={version}")])).is_err() {
         let mut cargo = shell::cargo();
         cargo.args(["install", "--quiet", "--locked", "--debug", name, "--version", version, "--root"]).arg(&prefix);
         // Without a target directory, cargo builds in a temporary one.
-        shell::run(cargo.env_remove("CARGO_TARGET_DIR"))?;
+        cargo.env_remove("CARGO_TARGET_DIR").env("CARGO_PROFILE_DEV_DEBUG", "false");
+        step(&format!("compile {name}"), || shell::run(&mut cargo))?;
     }
     fs::create_dir_all(tools.join("bin"))?;
     let _absent = fs::remove_file(&link);
     symlink(prefix.join("bin").join(name), &link).with_context(|| format!("create {}", link.display()))
+}
+
+/// Installs conda-forge's packages in a new directory. Fails without micromamba.
+pub(crate) fn conda(prefix: &Path, packages: &[&str]) -> Result<()> {
+    ensure!(shell::read(Command::new("micromamba").arg("--version")).is_ok(), "micromamba is not installed");
+    let mut command = Command::new("micromamba");
+    command.args(["create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge", "--prefix"]);
+    shell::read(command.arg(prefix).args(packages)).map(drop)
 }
 
 impl Tool {

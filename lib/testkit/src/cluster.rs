@@ -14,6 +14,7 @@ use anyhow::{Context, Result, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use crate::background::{self, BackgroundProcess};
 use crate::{Netns, Process, VethEnd, cgroup2_root, connect, wait_until};
 
 /// The image of the pause container, which the demo builds.
@@ -28,6 +29,8 @@ pub const NODE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
 const PREFIX_LEN: u8 = 24;
 const LINK: &str = "eth0";
+/// The file in the state directory that identifies a `skep up` without an owner.
+const KEPT_PROCESS: &str = "up.json";
 const READY_WITHIN: Duration = Duration::from_secs(120);
 const STOP_WITHIN: Duration = Duration::from_secs(60);
 
@@ -263,12 +266,7 @@ impl Cluster {
     /// # Errors
     /// The process has ended.
     pub fn rss_mib(&self) -> Result<u64> {
-        let pid = self.process.as_ref().context("another process owns the cluster")?.id();
-        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let line =
-            status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS in the process' status")?;
-        let kib: u64 = line.trim().trim_end_matches(" kB").trim().parse().context("parse VmRSS")?;
-        Ok(kib / 1024)
+        rss_mib(self.process.as_ref().context("another process owns the cluster")?.id())
     }
 
     /// The process of `skep up`.
@@ -279,9 +277,15 @@ impl Cluster {
         self.process.as_mut().expect("only the owner of a cluster controls its process")
     }
 
-    /// Keeps the cluster running after this process ends.
-    pub fn keep_running(self) {
+    /// Keeps the cluster running after this process ends, until [`remove`].
+    ///
+    /// # Errors
+    /// The process has ended, or cannot be recorded.
+    pub fn keep_running(mut self) -> Result<()> {
+        let process = serde_json::to_vec(&BackgroundProcess::of(self.process().id())?)?;
+        fs::write(state_dir(&self.name).join(KEPT_PROCESS), process).context("record the process")?;
         let _kept = ManuallyDrop::new(self);
+        Ok(())
     }
 
     /// Stops `skep up` as Ctrl-C does, and checks that it removed everything.
@@ -297,6 +301,14 @@ impl Cluster {
         drop(self);
         remove(&name, &skep)
     }
+}
+
+pub(crate) fn rss_mib(pid: u32) -> Result<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let line =
+        status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS in the process' status")?;
+    let kib: u64 = line.trim().trim_end_matches(" kB").trim().parse().context("parse VmRSS")?;
+    Ok(kib / 1024)
 }
 
 /// Kills every process in a node's cgroup.
@@ -377,6 +389,9 @@ pub(crate) fn tail(log: &Path) -> String {
 /// A part cannot be removed. The error names the first one.
 pub fn remove(name: &str, skep: &Path) -> Result<()> {
     let state = state_dir(name);
+    if let Ok(process) = fs::read(state.join(KEPT_PROCESS)) {
+        background::stop(&[&serde_json::from_slice(&process)?], STOP_WITHIN)?;
+    }
     if state.exists() && skep.exists() {
         read(Command::new(skep).args(["clean", "--name", name, "--state-dir"]).arg(&state)).context("clean up")?;
     }

@@ -18,11 +18,12 @@ use std::{env, fs};
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 
+use crate::background::{self, BackgroundProcess};
 use crate::cluster::{self, Artifacts, kubeconfig, read, state_dir};
 use crate::{Disk, Netns, Process, wait_until};
 
-use self::record::{BackgroundProcess, Record, netns_name, rack_netns_name};
 pub use self::record::{Family, Options, SERVER};
+use self::record::{Record, netns_name, rack_netns_name};
 use self::switch::Switch;
 
 const API_PORT: u16 = 6443;
@@ -448,6 +449,14 @@ impl Fleet {
         Ok(self.running(node)?.pid())
     }
 
+    /// The resident memory of a node's daemon or of a control plane, in MiB.
+    ///
+    /// # Errors
+    /// The process is not running.
+    pub fn rss_mib(&self, daemon: &str) -> Result<u64> {
+        cluster::rss_mib(self.node_pid(daemon)?.cast_unsigned())
+    }
+
     fn running(&self, key: &str) -> Result<&BackgroundProcess> {
         self.record.processes.get(key).with_context(|| format!("{key} is not running"))
     }
@@ -549,13 +558,7 @@ pub fn remove(name: &str, skep: &Path) -> Result<()> {
     let (servers, nodes): (Vec<_>, Vec<_>) = record.processes.iter().partition(|(key, _)| names.contains(key));
     // Control planes stop last, because nodes write their final status and that of their pods.
     for processes in [nodes, servers] {
-        processes.iter().for_each(|(_, process)| drop(process.signal(Signal::SIGTERM)));
-        let ended = wait_until("the processes to exit", STOP_WITHIN, || {
-            Ok(processes.iter().all(|(_, process)| !process.is_alive()))
-        });
-        if ended.is_err() {
-            processes.iter().for_each(|(_, process)| drop(process.signal(Signal::SIGKILL)));
-        }
+        background::stop(&processes.into_iter().map(|(_, process)| process).collect::<Vec<_>>(), STOP_WITHIN)?;
     }
     for node in record.nodes() {
         let dir = state_dir(name).join(&node);

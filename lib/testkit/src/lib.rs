@@ -7,11 +7,13 @@
 //! * [`Etcd`]: an etcd with an empty database.
 //! * [`cluster::Cluster`]: a real cluster with one node on this machine. [`fleet::Fleet`]: one with
 //!   several nodes. [`kubelet::Kubelet`]: an upstream kubelet in such a cluster.
+//! * [`shared`]: the names of the clusters that end-to-end tests share.
 //!
 //! Invariant: a guard only kills and removes what it created itself, by pid or name.
 
 #![allow(clippy::arithmetic_side_effects, reason = "no duration comes from an object")]
 
+mod background;
 pub mod cluster;
 mod disk;
 mod etcd;
@@ -20,6 +22,7 @@ pub mod kubelet;
 mod leaks;
 pub mod packet;
 pub mod scheduling;
+pub mod shared;
 
 pub use disk::Disk;
 pub use etcd::Etcd;

@@ -3,14 +3,16 @@
 #![forbid(unsafe_code)]
 
 mod lines;
+mod turn;
 
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use skep_testkit::cluster::{Artifacts, Cluster, remove};
 use skep_testkit::fleet::{self, Fleet};
+use skep_testkit::shared::{PAIR, SINGLE};
 use skep_testkit::wait_until;
 
 pub use lines::Lines;
@@ -22,24 +24,46 @@ fn poll(what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
     wait_until(what, WITHIN, || Ok(holds()))
 }
 
-/// A cluster for one test, which is removed when the test ends.
+/// A test's cluster with one node.
 pub struct TestCluster {
     /// The cluster.
     pub cluster: Cluster,
-    /// `None` for the shared cluster.
-    state: Option<State>,
+    tenancy: Tenancy,
+}
+
+/// How a test uses its cluster.
+enum Tenancy {
+    /// In one namespace, beside other tests.
+    Namespace,
+    /// Alone, between other tests.
+    Turn,
+    /// From its start to its removal.
+    Own { _state: State },
 }
 
 /// Fails the test if the node leaks resources of deleted pods. A cluster that the test has stopped
-/// is not checked. `./x test` checks the shared cluster, after all tests.
+/// is not checked. `./x test` checks that of [`TestCluster::shared`], after all tests.
 impl Drop for TestCluster {
     fn drop(&mut self) {
-        if self.state.is_some() {
-            assert_no_leaks(|| self.cluster.leaks().unwrap_or_default());
-        } else if let Err(error) = self.delete_namespace() {
-            eprintln!("failed to delete the test's namespace: {error:#}");
+        match self.tenancy {
+            Tenancy::Namespace => {
+                if let Err(error) = self.delete_namespace() {
+                    eprintln!("failed to delete the test's namespace: {error:#}");
+                }
+            }
+            Tenancy::Turn => turn::end(SINGLE, |args| self.cluster.kubectl(args), || self.cluster.leaks()),
+            Tenancy::Own { .. } => assert_no_leaks(|| self.cluster.leaks().unwrap_or_default()),
         }
     }
+}
+
+/// Keeps tests that start a cluster of their own out of the default tier.
+fn check_tier() -> Result<()> {
+    ensure!(
+        std::env::var_os("SKEP_SHARED_CLUSTERS_ONLY").is_none(),
+        "this test starts its own cluster: use a shared one, or add the test to xtask/src/test/long.rs"
+    );
+    Ok(())
 }
 
 fn assert_no_leaks(find: impl Fn() -> Vec<String>) {
@@ -85,11 +109,22 @@ impl TestCluster {
     /// As for [`TestCluster::start`].
     pub fn shared(namespace: &str) -> Result<TestCluster> {
         let mut test = match std::env::var("SKEP_SHARED_CLUSTER") {
-            Ok(name) => TestCluster { cluster: Cluster::existing(&name, artifacts()?), state: None },
+            Ok(name) => TestCluster { cluster: Cluster::existing(&name, artifacts()?), tenancy: Tenancy::Namespace },
             Err(_) => Self::start(namespace)?,
         };
         test.cluster.use_new_namespace(namespace)?;
         Ok(test)
+    }
+
+    /// Takes the cluster [`SINGLE`], which no other test uses meanwhile. Whatever the test creates
+    /// with kubectl is deleted afterwards. It must undo other changes, and stop no daemon.
+    ///
+    /// # Errors
+    /// As for [`TestCluster::start`], or the test is not in the cluster's nextest group.
+    pub fn in_turn() -> Result<TestCluster> {
+        let artifacts = artifacts()?;
+        turn::take(SINGLE, || Cluster::start(SINGLE, &artifacts, ([127, 0, 0, 1], 0).into())?.keep_running())?;
+        Ok(TestCluster { cluster: Cluster::existing(SINGLE, artifacts), tenancy: Tenancy::Turn })
     }
 
     fn delete_namespace(&self) -> Result<String> {
@@ -119,10 +154,11 @@ impl TestCluster {
     /// # Errors
     /// As for [`TestCluster::start`].
     pub fn start_as(name: &str, skep: PathBuf, options: &[&str]) -> Result<TestCluster> {
+        check_tier()?;
         let artifacts = artifacts()?;
         let state = State { name: name.to_owned(), skep: artifacts.skep.clone() };
         let cluster = Cluster::start_with(name, &Artifacts { skep, ..artifacts }, ([127, 0, 0, 1], 0).into(), options)?;
-        Ok(TestCluster { cluster, state: Some(state) })
+        Ok(TestCluster { cluster, tenancy: Tenancy::Own { _state: state } })
     }
 
     /// Starts the current binary with the state of a killed one. Returns when the node is Ready.
@@ -166,27 +202,42 @@ impl TestCluster {
     }
 }
 
-/// A cluster with several nodes for one test, which is removed when the test ends.
+/// A test's cluster with several nodes.
 pub struct TestFleet {
     /// The cluster.
     pub fleet: Fleet,
+    in_turn: bool,
 }
 
 /// As for a [`TestCluster`], for each node that runs and is ready.
 impl Drop for TestFleet {
     fn drop(&mut self) {
-        assert_no_leaks(|| self.fleet.leaks().unwrap_or_default());
+        match self.in_turn {
+            true => turn::end(PAIR, |args| self.fleet.kubectl(args), || self.fleet.leaks()),
+            false => assert_no_leaks(|| self.fleet.leaks().unwrap_or_default()),
+        }
     }
 }
 
 impl TestFleet {
+    /// Like [`TestCluster::in_turn`], for the cluster [`PAIR`].
+    ///
+    /// # Errors
+    /// As for [`TestCluster::in_turn`].
+    pub fn in_turn() -> Result<TestFleet> {
+        let artifacts = artifacts()?;
+        turn::take(PAIR, || Fleet::start(PAIR, &artifacts, fleet::Options::default()).map(Fleet::keep_running))?;
+        Ok(TestFleet { fleet: Fleet::open(PAIR, &artifacts)?, in_turn: true })
+    }
+
     /// Starts a cluster named after the test.
     ///
     /// # Errors
     /// As for [`TestCluster::start`].
     pub fn start(name: &str, options: fleet::Options) -> Result<TestFleet> {
+        check_tier()?;
         let fleet = Fleet::start(name, &artifacts()?, options)?;
-        Ok(TestFleet { fleet })
+        Ok(TestFleet { fleet, in_turn: false })
     }
 
     /// Starts a cluster with the binary of an earlier release, given by `SKEP_FORMER`. Processes
@@ -198,7 +249,7 @@ impl TestFleet {
         let former = path("SKEP_FORMER")?;
         let mut fleet = Fleet::start(name, &Artifacts { skep: former, ..artifacts()? }, options)?;
         fleet.use_binary(skep()?);
-        Ok(TestFleet { fleet })
+        Ok(TestFleet { fleet, in_turn: false })
     }
 
     /// Applies a manifest.

@@ -189,3 +189,17 @@ fn keep_evidence(tenant: &Tenant<'_>, name: &str) -> Result<PathBuf> {
     std::fs::copy(log_path(name), directory.join("daemon.log"))?;
     Ok(directory)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A short run, without large objects: they take minutes in the development build.
+    #[test]
+    fn generated_objects_disturb_nobody() -> Result<()> {
+        let seed = std::env::var("SKEP_FUZZ_SEED").map_or_else(|_| Ok(rand::random()), |seed| seed.parse())?;
+        println!("the object fuzzer runs with SKEP_FUZZ_SEED={seed}");
+        run(&Options { objects: 2_000, seed, large: 0, kinds: Vec::new(), workers: 8, name: "e2e-fuzz".to_owned() })
+            .map(drop)
+    }
+}

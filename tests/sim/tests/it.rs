@@ -14,16 +14,16 @@ fn simulate(args: &[&str]) -> (bool, String) {
 }
 
 #[test]
-fn seeds_pass() {
+fn many_seeds_pass() {
     let (passed, output) = simulate(&["--seeds", SEEDS]);
     assert!(passed, "{output}");
 }
 
 #[test]
-fn a_seed_is_repeatable() {
+fn seeds_pass_and_are_repeatable() {
     for seed in ["0", "1", "2", "3"] {
         let first = simulate(&["--seed", seed]);
-        assert!(first.1.contains("trace "), "{}", first.1);
+        assert!(first.0 && first.1.contains("trace "), "{}", first.1);
         assert_eq!(first, simulate(&["--seed", seed]));
     }
 }

@@ -16,10 +16,10 @@ struct Need {
     in_ci: bool,
 }
 
-const NEEDS: [Need; 5] = [
+const NEEDS: [Need; 2] = [
     Need {
         what: "root",
-        tests: "package(skep-e2e) | package(skep-netns) | package(skep-lab) | binary_id(skep-fuzz-objects::seeded) \
+        tests: "package(skep-e2e) | package(skep-netns) | package(skep-lab) | test(generated_objects_disturb_nobody) \
                 | binary_id(skep-kubelet::kubelet) | package(skep-raft) & test(/^disk_full::|disk_is_full/) \
                 | package(skep-kubelet) & test(/^volume::(mount|subpath)::/) | test(mounts_are_not_entered) \
                 | test(a_file_becomes_a_device_that_can_grow) | binary_id(skep-dns::restarts) \
@@ -29,21 +29,25 @@ const NEEDS: [Need; 5] = [
         in_ci: true,
     },
     Need {
+        what: "root and a kernel with project quotas",
+        tests: "test(a_volume_cannot_become_larger_than_its_quota)",
+        is_met: has_quotas,
+        in_ci: false,
+    },
+];
+
+/// Requirements that only long tests have. `./x test --all` installs the packages.
+const LONG_NEEDS: [Need; 3] = [
+    Need {
         what: "the packages chromium and chromium-driver",
         tests: "package(skep-e2e) & test(/^dashboard::/)",
         is_met: || exist(&["/usr/bin/chromium", "/usr/bin/chromedriver"]),
-        in_ci: true,
+        in_ci: false,
     },
     Need {
         what: "the packages systemd, dbus-daemon and crun",
         tests: "package(skep-e2e) & test(/^systemd::/)",
         is_met: || exist(&["/lib/systemd/systemd", "/usr/bin/dbus-daemon", "/usr/bin/crun"]),
-        in_ci: true,
-    },
-    Need {
-        what: "root and a kernel with project quotas",
-        tests: "test(a_volume_cannot_become_larger_than_its_quota)",
-        is_met: has_quotas,
         in_ci: false,
     },
     Need {
@@ -55,9 +59,10 @@ const NEEDS: [Need; 5] = [
 ];
 
 /// Returns a filterset of the tests that can run here, and says what the others need.
-pub(super) fn filterset() -> String {
+pub(super) fn filterset(has_long: bool) -> String {
     let mut filterset = "all()".to_owned();
-    for need in NEEDS.iter().filter(|need| !(need.in_ci && is_ci() || (need.is_met)())) {
+    let needs = NEEDS.iter().chain(LONG_NEEDS.iter().filter(|_| has_long));
+    for need in needs.filter(|need| !(need.in_ci && is_ci() || (need.is_met)())) {
         say(&format!("skipping tests that need {}", need.what));
         filterset += &format!(" - ({})", need.tests);
     }

@@ -11,12 +11,12 @@ use k8s_openapi::ByteString;
 use serde_json::json;
 use skep_e2e::{TestCluster, WITHIN, kubectl, skep};
 use skep_testkit::cluster::{read, state_dir};
+use skep_testkit::shared::SINGLE;
 use skep_testkit::{Process, wait_until};
 use tempfile::TempDir;
 
 use crate::custom::{DEFINITION, hive};
 
-const NAME: &str = "e2e-aggregation";
 /// The host outside the cluster.
 const OUTSIDE: &str = "198.18.0.2";
 const API_SERVICE: &str = "apiservice/v1.bees.example.com";
@@ -30,7 +30,7 @@ struct Extension {
 impl Extension {
     fn start(test: &TestCluster) -> Result<Self> {
         let dir = tempfile::tempdir()?;
-        let (from, to) = (state_dir(NAME).join("pki"), dir.path().join("pki"));
+        let (from, to) = (state_dir(SINGLE).join("pki"), dir.path().join("pki"));
         fs::create_dir(&to)?;
         for kind in ["crt", "key"] {
             fs::copy(from.join(format!("front-proxy-ca.{kind}")), to.join(format!("ca.{kind}")))?;
@@ -94,7 +94,7 @@ fn owned(test: &TestCluster, manifest: serde_json::Value, owner: &str) -> Result
 
 #[test]
 fn a_group_of_another_server_is_like_any_other() -> Result<()> {
-    let test = TestCluster::start(NAME)?;
+    let test = TestCluster::in_turn()?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     let mut hives = Extension::start(&test)?;
     hives.kubectl(&[
@@ -157,5 +157,5 @@ fn a_group_of_another_server_is_like_any_other() -> Result<()> {
     kubectl(&["annotate", "endpointslice", "hives", "example.com/restarted=yes"])?;
     kubectl(&["wait", "--for=delete", "namespace/orchard", "--timeout=120s"])?;
     assert_eq!(hives.kubectl(&["get", "hives", "--all-namespaces", "--output=name"])?, "hive.bees.example.com/a\n");
-    Ok(())
+    kubectl(&["delete", API_SERVICE]).map(drop)
 }

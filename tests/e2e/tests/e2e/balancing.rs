@@ -18,8 +18,7 @@ struct Stage {
 }
 
 impl Stage {
-    fn start(name: &str, nodes: u8) -> Result<Self> {
-        let test = TestFleet::start(name, Options { nodes, ..Options::default() })?;
+    fn new(test: TestFleet) -> Result<Self> {
         test.fleet.kubectl(&["create", "service", "clusterip", "echo", "--tcp=80:8080"])?;
         let target = test.fleet.kubectl(&["get", "service", "echo", "-o", "jsonpath={.spec.clusterIP}:80"])?;
         Ok(Self { node: test.fleet.nodes().remove(1), test, target })
@@ -66,7 +65,7 @@ impl Stage {
 
 #[test]
 fn weights_are_followed_and_failed_backends_are_avoided() -> Result<()> {
-    let stage = Stage::start("e2e-balancing", 3)?;
+    let stage = Stage::new(TestFleet::start("e2e-balancing", Options { nodes: 3, ..Options::default() })?)?;
     let nodes = stage.test.fleet.nodes();
     for (name, node) in ["a", "b", "c"].iter().zip(&nodes) {
         stage.run(name, "echo", node, &["serve", "--drain-ms", "0", "--pod", name])?;
@@ -78,7 +77,7 @@ fn weights_are_followed_and_failed_backends_are_avoided() -> Result<()> {
 /// A policy for one pod stands in for a backend that drops all packets.
 #[test]
 fn a_silent_backend_is_ejected_if_one_on_its_node_answers() -> Result<()> {
-    let stage = Stage::start("e2e-silent", 2)?;
+    let stage = Stage::new(TestFleet::in_turn()?)?;
     for name in ["a", "b"] {
         stage.run(name, "echo", &stage.test.fleet.nodes()[0], &["serve", "--drain-ms", "0", "--pod", name])?;
     }

@@ -34,7 +34,7 @@ pub(crate) fn run(test: &TestFleet, name: &str, app: &str, node: &str, args: &[&
 
 #[test]
 fn cluster_policies_decide_around_network_policies() -> Result<()> {
-    let test = TestFleet::start("e2e-cnp", Options { nodes: 2, ..Options::default() })?;
+    let test = TestFleet::in_turn()?;
     let (fleet, nodes) = (&test.fleet, test.fleet.nodes());
     let set = |name: &str, tier: &str, rules| {
         test.apply(&policy(name, tier, rules))?;
@@ -98,7 +98,7 @@ fn cluster_policies_decide_around_network_policies() -> Result<()> {
         let error = format!("{:#}", test.apply(&policy("bad", "Admin", ("egress", rule))).unwrap_err());
         assert!(error.contains(expected), "{error}");
     }
-    Ok(())
+    fleet.kubectl(&["label", "namespace/default", &format!("node/{}", nodes[0]), "guarded-", "closed-"]).map(drop)
 }
 
 /// Answers each query for an IPv4 address with [`OUTSIDE`], and all others with no record.

@@ -55,7 +55,7 @@ spec:
 /// without validation schema`
 #[test]
 fn a_definition_brings_objects_and_takes_them_with_it() -> anyhow::Result<()> {
-    let test = TestCluster::start("e2e-custom")?;
+    let test = TestCluster::in_turn()?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     test.apply(DEFINITION)?;
     kubectl(&["wait", "--for=condition=established", "crd/hives.bees.example.com", "--timeout=20s"])?;

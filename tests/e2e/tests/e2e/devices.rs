@@ -8,6 +8,7 @@ use skep_devices::pod_resources::pod_resources_lister_client::PodResourcesLister
 use skep_devices::pod_resources::{AllocatableResourcesRequest, GetPodResourcesRequest, ListPodResourcesRequest};
 use skep_e2e::{TestCluster, WITHIN};
 use skep_testkit::cluster::{kubeconfig, state_dir};
+use skep_testkit::shared::SINGLE;
 use skep_testkit::wait_until;
 
 use driver::{Driver, NAME};
@@ -102,6 +103,18 @@ async fn agents_learn_who_has_which_device() -> Result<()> {
     assert_eq!(client.get_allocatable_resources(AllocatableResourcesRequest {}).await?.into_inner().devices.len(), 3);
     assert_eq!(client.get(named("none")).await.unwrap_err().message(), "pod none in namespace default not found");
     Ok(())
+}
+
+#[test]
+fn a_container_gets_the_devices_of_a_plugin() -> Result<()> {
+    let test = TestCluster::in_turn()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let driver = runtime.block_on(Driver::start(&state_dir(SINGLE), kubeconfig(SINGLE)))?;
+    runtime.block_on(driver.register_plugin())?;
+    apply_pod(&test, "plugged", json!({"containers": [container("main", &files(3), "exec sleep 3600")]}))?;
+    assert_eq!(shown(&test, "plugged", "main")?, "FILES=abc ABC /dev/files");
+    std::fs::remove_file(state_dir(SINGLE).join("plugins_registry/files.sock"))?;
+    Ok(std::fs::remove_dir_all(state_dir(SINGLE).join("files"))?)
 }
 
 #[test]

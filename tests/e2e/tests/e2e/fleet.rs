@@ -9,6 +9,7 @@ use std::process::Output;
 use anyhow::{Context as _, Result};
 use skep_e2e::{Lines, TestFleet, WITHIN};
 use skep_testkit::fleet::{Family, Options, SERVER};
+use skep_testkit::shared::PAIR_NODES;
 use skep_testkit::wait_until;
 use tempfile::NamedTempFile;
 
@@ -77,8 +78,8 @@ fn node_field(test: &TestFleet, node: &str, path: &str) -> Result<String> {
 /// `[sig-architecture] Conformance Tests should have at least two untainted nodes`
 #[test]
 fn pods_of_two_nodes_reach_each_other() -> Result<()> {
-    let test = TestFleet::start("e2e-two", Options::default())?;
-    let [one, two] = [1, 2].map(|number| format!("e2e-two-{number}"));
+    let test = TestFleet::in_turn()?;
+    let [one, two] = PAIR_NODES.map(str::to_owned);
     for node in [&one, &two] {
         test.wait_for(&["node", node, "-o", "jsonpath={.spec.taints}"], str::is_empty)?;
     }

@@ -7,12 +7,17 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use skep_e2e::{TestFleet, WITHIN};
 use skep_testkit::fleet::Options;
+use skep_testkit::shared::PAIR_NODES;
 use skep_testkit::wait_until;
 
 use self::peers::{Client, Mirrors};
 use crate::fleet::{echo, wait_ready};
 
 const GATEWAY_IP: &str = "203.0.113.7";
+
+/// The class and the addresses of [`INGRESS`].
+const SHOWN: &[&str] =
+    &["ingress", "shop", "-o", "jsonpath={.spec.ingressClassName} {.status.loadBalancer.ingress[*].ip}"];
 
 const INGRESS: &str = "
 apiVersion: v1
@@ -131,24 +136,25 @@ fn answers(parts: &[&str], mut ask: impl FnMut() -> Result<String>) -> Result<()
     waited.map_err(|error| error.context(last))
 }
 
+/// Whether the first node may read the Secrets of a namespace.
+fn may_read(test: &TestFleet, namespace: &str) -> bool {
+    let node = ["--as", &format!("system:node:{}", test.fleet.nodes()[0]), "--as-group", "system:nodes"];
+    test.fleet.kubectl(&[&["get", "secrets", "-n", namespace], &node[..]].concat()).is_ok()
+}
+
 #[test]
 fn ingresses_and_gateways_lead_clients_outside_to_pods() -> Result<()> {
-    let mut test = TestFleet::start("e2e-ingress", Options::default())?;
-    let ([one, two], router) = ([1, 2].map(|number| format!("e2e-ingress-{number}")), test.fleet.router());
+    let test = TestFleet::in_turn()?;
+    let ([one, two], router) = (PAIR_NODES.map(str::to_owned), test.fleet.router());
     let [first, second] = [test.fleet.address(&one)?.to_string(), test.fleet.address(&two)?.to_string()];
     let (client, mirrors) = (Client::new(&router)?, Mirrors::start(&router)?);
-    let may_read = |test: &TestFleet, namespace: &str| {
-        let node = ["--as", &format!("system:node:{one}"), "--as-group", "system:nodes"];
-        test.fleet.kubectl(&[&["get", "secrets", "-n", namespace], &node[..]].concat()).is_ok()
-    };
     assert!(client.connect(&first, 80).is_err() && !may_read(&test, "skep-ingress"), "nothing is served yet");
 
     // Without a pool, an Ingress is served at the addresses of the nodes.
     let certificate = renew(&test)?;
     test.apply(&[&echo("echo-two", &two, ""), &mirrors.manifest(), INGRESS].concat())?;
     wait_ready(&test, &["echo-two"])?;
-    let shown = ["ingress", "shop", "-o", "jsonpath={.spec.ingressClassName} {.status.loadBalancer.ingress[*].ip}"];
-    test.wait_for(&shown, |text| text == format!("skep {first} {second}"))?;
+    test.wait_for(SHOWN, |text| text == format!("skep {first} {second}"))?;
     for node in [&first, &second] {
         answers(&["200 OK", "echo-two"], || client.connect(node, 80)?.get("shop.test", "/name"))?;
     }
@@ -183,7 +189,7 @@ fn ingresses_and_gateways_lead_clients_outside_to_pods() -> Result<()> {
     test.wait_for(&["gateway", "front", "-o", status], |text| {
         text == "203.0.113.7 Accepted Programmed ResolvedRefs 2 1"
     })?;
-    test.wait_for(&shown, |text| text.starts_with("skep 203.0.113."))?;
+    test.wait_for(SHOWN, |text| text.starts_with("skep 203.0.113."))?;
     let get = |host: &str, path: &str| client.connect(GATEWAY_IP, 8080)?.get(host, path);
     answers(&["served-by: front", "GET /v2/b?c ", "host: inside", "x-forwarded-port: 8080"], || get("h", "/a/../b?c"))?;
     answers(&["301", "location: https://h/old/x"], || get("h:8080", "/old/x"))?;
@@ -215,6 +221,25 @@ fn ingresses_and_gateways_lead_clients_outside_to_pods() -> Result<()> {
     })?;
     assert_eq!(socket.echo("still here\n")?, "still here\n");
     answers(&["echo-one"], || client.connect("203.0.113.8", 9000)?.get("h", "/name"))?;
+    router.ip(&["route", "delete", "203.0.113.0/24"]).map(drop)
+}
+
+#[test]
+fn proxies_outlive_definitions_and_daemons_and_end_with_their_class() -> Result<()> {
+    let mut test = TestFleet::start("e2e-ingress", Options::default())?;
+    let ([one, two], router) = ([1, 2].map(|number| format!("e2e-ingress-{number}")), test.fleet.router());
+    let (client, mirrors) = (Client::new(&router)?, Mirrors::start(&router)?);
+    renew(&test)?;
+    let routes = [INGRESS, GATEWAY, FORWARDED, GRANT].join("---");
+    test.apply(&[echo("echo-one", &one, ""), mirrors.manifest(), routes].concat())?;
+    router.ip(&["route", "add", "203.0.113.0/24", "via", &test.fleet.address(&one)?.to_string()])?;
+    let get = |host: &str, path: &str| client.connect(GATEWAY_IP, 8080)?.get(host, path);
+    answers(&["served-by: front"], || get("h", "/"))?;
+    answers(&["echo-one"], || get("guest.test", "/name"))?;
+    test.wait_for(SHOWN, |text| text.starts_with("skep 203.0.113."))?;
+    assert!(may_read(&test, "skep-ingress"));
+    let (mut kept, mut socket) = (client.connect(GATEWAY_IP, 8080)?, client.connect(GATEWAY_IP, 8080)?);
+    assert!(socket.upgrade("h", "/chat")?.contains("101"));
 
     // Another definition, such as upstream's, can be applied over Skep's.
     let definition = "apiVersion: apiextensions.k8s.io/v1\nkind: CustomResourceDefinition\nmetadata:\n  \
@@ -247,5 +272,5 @@ fn ingresses_and_gateways_lead_clients_outside_to_pods() -> Result<()> {
     test.wait_for(&["nodes", "-o", "jsonpath={.items[*].metadata.annotations}"], |text| {
         !text.contains("ingress.skep")
     })?;
-    test.wait_for(&shown, |text| text.trim() == "skep").map(drop)
+    test.wait_for(SHOWN, |text| text.trim() == "skep").map(drop)
 }

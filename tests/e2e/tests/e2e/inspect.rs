@@ -28,9 +28,6 @@ fn tables_are_read_from_the_kernel_also_without_the_daemon() -> Result<()> {
     let counted = test.cluster.skep_net(&get)?;
     assert!(counted.contains(r#""open": 0"#), "{counted}");
     let alive: serde_json::Value = serde_json::from_str(&counted.replace(r#""open": 0"#, r#""open": null"#))?;
-    every_noun_answers(&test)?;
-    a_service_is_captured(&test)?;
-    pods_that_come_and_go_are_no_difference(&test)?;
     test.cluster.process().signal(Signal::SIGSTOP)?;
     let stopped: serde_json::Value = serde_json::from_str(&test.cluster.skep_net(&get)?)?;
     assert_eq!(alive, stopped, "a daemon that accepts connections and never answers is like a dead one");
@@ -42,6 +39,16 @@ fn tables_are_read_from_the_kernel_also_without_the_daemon() -> Result<()> {
     let wrong = test.cluster.skep_net(&["service", "get", "default/none"]).unwrap_err().to_string();
     assert!(wrong.contains("default/none"), "{wrong}");
     Ok(())
+}
+
+#[test]
+fn commands_show_tables_and_packets() -> Result<()> {
+    let test = TestCluster::in_turn()?;
+    serve_echo(&test)?;
+    wait_for_agreement(&test)?;
+    every_noun_answers(&test)?;
+    a_service_is_captured(&test)?;
+    pods_that_come_and_go_are_no_difference(&test)
 }
 
 fn a_service_is_captured(test: &TestCluster) -> Result<()> {
@@ -118,7 +125,7 @@ fn every_noun_answers(test: &TestCluster) -> Result<()> {
 
 #[test]
 fn debug_lines_of_the_programs_are_followed() -> Result<()> {
-    let test = TestCluster::start("e2e-debug")?;
+    let test = TestCluster::in_turn()?;
     serve_echo(&test)?;
     let lines = Lines::of(&mut test.cluster.skep_net_command(&["debug"]))?;
     // Repeated, because the first packet may arrive before debug output is on.

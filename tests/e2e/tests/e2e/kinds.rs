@@ -48,7 +48,7 @@ fn words(line: &str) -> String {
 
 #[test]
 fn each_kind_is_created_printed_and_described() -> anyhow::Result<()> {
-    let test = TestCluster::start("e2e-kinds")?;
+    let test = TestCluster::in_turn()?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     test.with_file("create", MANIFEST, &[])?;
     for (kind, name, heading, row) in PRINTED {

@@ -9,7 +9,7 @@ use serde_json::Value;
 use skep_e2e::{TestFleet, WITHIN, skep};
 use skep_oci::{Entry, Image, Layer};
 use skep_testkit::cluster::read;
-use skep_testkit::fleet::{Options, SERVER};
+use skep_testkit::fleet::SERVER;
 use skep_testkit::{Process, wait_until};
 
 const IMAGE: &str = "localhost/skep:test";
@@ -26,7 +26,7 @@ fn write_image(dir: &Path) -> Result<PathBuf> {
 
 #[test]
 fn a_cluster_is_measured_and_left_as_it_was() -> Result<()> {
-    let (test, dir) = (TestFleet::start("e2e-lab", Options { nodes: 2, ..Options::default() })?, tempfile::tempdir()?);
+    let (test, dir) = (TestFleet::in_turn()?, tempfile::tempdir()?);
     let (fleet, skep) = (&test.fleet, skep()?);
     fleet.load_image(&write_image(dir.path())?)?;
     let bench = |args: &[&str]| {

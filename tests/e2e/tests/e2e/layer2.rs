@@ -51,6 +51,20 @@ spec:
 ";
 
 #[test]
+fn a_load_balancer_answers_on_the_nodes_subnet() -> Result<()> {
+    let test = TestFleet::in_turn()?;
+    let objects = "
+{apiVersion: skep.io/v1alpha1, kind: LoadBalancerIPPool, metadata: {name: subnet}, spec: {addresses: [198.18.0.200/32]}}
+---
+{apiVersion: skep.io/v1alpha1, kind: L2Announcement, metadata: {name: all}, spec: {}}";
+    test.apply(&(echo("echo", &test.fleet.nodes()[1], "") + objects))?;
+    test.fleet.kubectl(&["create", "service", "loadbalancer", "echo", "--tcp=80:8080"])?;
+    test.wait_for(&["service", "echo", "-o", "jsonpath={.status.loadBalancer.ingress[*].ip}"], |ip| ip == WEB[0])?;
+    let router = test.fleet.router();
+    wait_until("an answer", WITHIN, || Ok(ask(&router, WEB[0], "/name").is_ok_and(|answer| answer.contains("echo"))))
+}
+
+#[test]
 fn another_node_takes_the_addresses_of_one_that_fails() -> Result<()> {
     let mut test = TestFleet::start("e2e-l2", Options { nodes: 3, family: Family::Dual, ..Options::default() })?;
     // The one that fails does not share its host with the server.

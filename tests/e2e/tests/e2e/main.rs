@@ -8,6 +8,7 @@ mod applications;
 mod apply;
 mod balancing;
 mod bgp;
+mod binary;
 mod browser;
 mod certificates;
 mod clients;
@@ -103,7 +104,7 @@ fn wget(mut busybox: Command, url: &str) -> anyhow::Result<String> {
 
 #[test]
 fn deployment_rolls_out_back_and_is_garbage_collected() -> anyhow::Result<()> {
-    let test = TestCluster::start("e2e-rollout")?;
+    let test = TestCluster::in_turn()?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     serve_echo(&test)?;
 

@@ -29,7 +29,10 @@ impl Stage {
         let dir = tempfile::tempdir()?;
         let file = format!("--flow-export-file={}", dir.path().join("flows").display());
         let node_args = vec![file, "--flow-export-filter=verdict=dropped&port=7001".to_owned()];
-        let test = TestFleet::start(name, Options { nodes: 2, node_args, ..Options::default() })?;
+        Self::on(TestFleet::start(name, Options { nodes: 2, node_args, ..Options::default() })?, dir)
+    }
+
+    fn on(test: TestFleet, dir: tempfile::TempDir) -> Result<Self> {
         let nodes = test.fleet.nodes();
         run(&test, "server", "server", &nodes[0], &["serve", "--drain-ms", "0"])?;
         run(&test, "client", "client", &nodes[1], &["pause"])?;
@@ -89,6 +92,20 @@ impl Stage {
             format!("dns --server {server} --pattern kubernetes.default.svc.cluster.local --rounds 1 --round-ms 10");
         wait_until("an answer", WITHIN, || Ok(self.echo(pod, &args)?[0]["per_second"].as_f64() > Some(0.0)))
     }
+}
+
+#[test]
+fn the_preview_names_what_a_policy_then_denies() -> Result<()> {
+    let stage = Stage::on(TestFleet::in_turn()?, tempfile::tempdir()?)?;
+    let server = stage.test.fleet.kubectl(&["get", "pod", "server", "-o", "jsonpath={.status.podIP}:8080"])?;
+    assert!(stage.connects("client", &server, 30_000)?);
+    // The nodes also remember the connections of earlier tests.
+    let denied = stage.preview(DENY_ALL)?;
+    assert!(denied.iter().any(|line| line == "default/client default/server 8080 egress"), "{denied:?}");
+    stage.test.apply(DENY_ALL)?;
+    stage.test.fleet.skep(&["net", "wait", "policy", "deny"])?;
+    assert!(!stage.connects("client", &server, 500)?);
+    Ok(())
 }
 
 #[test]

@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result};
 use skep_e2e::{TestCluster, TestFleet, WITHIN};
 use skep_testkit::cluster::{read, state_dir};
 use skep_testkit::fleet::Options;
+use skep_testkit::shared::SINGLE;
 use skep_testkit::wait_until;
 
 const READER: &str = "apiVersion: v1\nkind: Secret\nmetadata: {name: key}\nstringData: {value: s3cret}\n---\n\
@@ -149,10 +150,11 @@ fn a_local_user_can_read_no_state_of_the_cluster() -> Result<()> {
         "cni/leases.json",
         "containerd/config.toml",
         "containerd/process.json",
+        "up.json",
         "up.log",
     ];
-    let test = TestCluster::start("e2e-modes")?;
-    let state = state_dir("e2e-modes");
+    let test = TestCluster::in_turn()?;
+    let state = state_dir(SINGLE);
     test.apply(READER)?;
     test.cluster.kubectl(READER_IS_READY)?;
     let mut snapshot = Command::new(skep_e2e::skep()?);

@@ -7,12 +7,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use skep_e2e::{TestFleet, WITHIN};
-use skep_testkit::fleet::Options;
+use skep_testkit::shared::PAIR_NODES as NODES;
 use skep_testkit::wait_until;
 
 use crate::fleet::{echo, wait_ready};
 
-const NODES: [&str; 2] = ["e2e-svc-1", "e2e-svc-2"];
 /// The number of requests that must all get the same answer, with session affinity.
 const TIMES: usize = 15;
 
@@ -97,7 +96,7 @@ fn pod(name: &str, node: &str, app: &str, ports: &str) -> String {
 /// high`.
 #[test]
 fn services_do_what_conformance_asks() -> Result<()> {
-    let test = TestFleet::start("e2e-svc", Options::default())?;
+    let test = TestFleet::in_turn()?;
     pods_reach_pods_and_nodes_reach_pods(&test)?;
     endpoints_follow_the_pods(&test)?;
     one_port_serves_two_protocols(&test)?;

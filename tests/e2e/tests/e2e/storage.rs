@@ -4,6 +4,7 @@ use anyhow::{Context as _, Result};
 use serde_json::json;
 use skep_e2e::{TestCluster, WITHIN};
 use skep_testkit::cluster::state_dir;
+use skep_testkit::shared::SINGLE;
 use skep_testkit::wait_until;
 
 use crate::monitoring;
@@ -32,7 +33,7 @@ fn run(test: &TestCluster, name: &str, script: &str) -> Result<String> {
 
 #[test]
 fn data_in_a_claim_outlives_its_pods() -> Result<()> {
-    let test = TestCluster::start("e2e-storage")?;
+    let test = TestCluster::in_turn()?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     let disk = tempfile::tempdir()?;
     test.apply(&MANIFEST.replace("DIRECTORY", disk.path().to_str().context("path")?))?;
@@ -53,13 +54,13 @@ fn data_in_a_claim_outlives_its_pods() -> Result<()> {
 
 #[test]
 fn a_claim_needs_no_set_up() -> Result<()> {
-    let test = TestCluster::start("e2e-claim")?;
+    let test = TestCluster::in_turn()?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     test.apply(CLAIM)?;
     run(&test, "writer", "echo kept > /data/file")?;
     assert_eq!(run(&test, "reader", "cat /data/file")?, "kept\n");
     let volume = kubectl(&["get", "pvc", "data", "-o", "jsonpath={.spec.volumeName}"])?;
-    let dir = state_dir("e2e-claim").join("volumes").join(&volume);
+    let dir = state_dir(SINGLE).join("volumes").join(&volume);
     assert_eq!(std::fs::read_to_string(dir.join("app/file"))?, "kept\n");
 
     let request = |size: &str| {
@@ -92,7 +93,7 @@ fn a_claim_needs_no_set_up() -> Result<()> {
 
 #[test]
 fn a_pod_can_have_a_device_of_its_own() -> Result<()> {
-    let test = TestCluster::start("e2e-device")?;
+    let test = TestCluster::in_turn()?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     let request = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "8Mi"}}});
     let mut device = request.clone();

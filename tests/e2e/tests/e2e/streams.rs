@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use skep_e2e::{Lines, TestCluster, TestFleet, WITHIN};
-use skep_testkit::fleet::Options;
 use skep_testkit::wait_until;
 
 use crate::serve_echo;
@@ -184,7 +183,7 @@ fn attached_and_run_with_terminals_and_pipes() -> Result<()> {
 /// responses are returned for both pod and service ProxyWithPath`
 #[test]
 fn ports_are_forwarded_and_requests_proxied() -> Result<()> {
-    let test = TestCluster::start("e2e-forward")?;
+    let test = TestCluster::in_turn()?;
     serve_echo(&test)?;
     let pods = test.cluster.kubectl(&["get", "pods", "-l", "app=echo", "-o", "jsonpath={.items[*].metadata.name}"])?;
     let pod = pods.split(' ').next().context("no pod")?.to_owned();
@@ -213,7 +212,7 @@ fn ports_are_forwarded_and_requests_proxied() -> Result<()> {
     for service in ["echo:http", "echo:80", "http:echo:http"] {
         assert!(pods.contains(raw(&format!("{base}/services/{service}/proxy/name"))?.trim()), "{service}");
     }
-    assert_eq!(raw("/api/v1/nodes/e2e-forward/proxy/healthz")?.trim(), "ok");
+    assert_eq!(raw("/api/v1/nodes/e2e-single/proxy/healthz")?.trim(), "ok");
     let refused = raw(&format!("{base}/services/echo:81/proxy/")).unwrap_err().to_string();
     assert!(refused.contains("no service port 81 found for service \"echo\""), "{refused}");
     let refused = raw(&format!("{base}/pods/{pod}:9/proxy/")).unwrap_err().to_string();
@@ -292,9 +291,9 @@ fn logs_are_filtered_and_of_all_containers() -> Result<()> {
 /// The control plane runs on the first node, the pod on the second.
 #[test]
 fn streams_reach_pods_of_other_nodes() -> Result<()> {
-    let test = TestFleet::start("e2e-far", Options::default())?;
+    let test = TestFleet::in_turn()?;
     let pod = "apiVersion: v1\nkind: Pod\nmetadata: {name: far}\nspec:\n  terminationGracePeriodSeconds: 1\n  \
-               nodeSelector: {kubernetes.io/hostname: e2e-far-2}\n  containers:\n  - {name: far, image: 'skep-echo:v1', args: [serve], \
+               nodeSelector: {kubernetes.io/hostname: e2e-pair-2}\n  containers:\n  - {name: far, image: 'skep-echo:v1', args: [serve], \
                env: [{name: POD_NAME, value: far}], ports: [{containerPort: 8080}]}\n  \
                - {name: box, image: 'busybox:1', command: [sh, -c, 'echo here; while :; do sleep 1; done']}\n";
     test.apply(pod)?;
@@ -309,6 +308,6 @@ fn streams_reach_pods_of_other_nodes() -> Result<()> {
     assert_eq!(get(forwarded(&lines)?, "/name")?, "far");
     let raw = test.fleet.kubectl(&["get", "--raw", "/api/v1/namespaces/default/pods/far/proxy/name"])?;
     assert_eq!(raw.trim(), "far");
-    assert_eq!(test.fleet.kubectl(&["get", "--raw", "/api/v1/nodes/e2e-far-2/proxy/healthz"])?.trim(), "ok");
+    assert_eq!(test.fleet.kubectl(&["get", "--raw", "/api/v1/nodes/e2e-pair-2/proxy/healthz"])?.trim(), "ok");
     Ok(())
 }

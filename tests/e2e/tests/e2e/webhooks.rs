@@ -12,10 +12,10 @@ use kube::api::{Api, ObjectMeta, PostParams};
 use serde_json::{Value, json};
 use skep_e2e::TestCluster;
 use skep_testkit::cluster::kubeconfig;
+use skep_testkit::shared::SINGLE;
 
 use crate::client;
 
-const NAME: &str = "e2e-webhooks";
 /// The webhook's timeout.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const CLIENTS: usize = 4;
@@ -120,7 +120,7 @@ impl Load {
         let stopped = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
             tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-                let maps: Api<ConfigMap> = Api::default_namespaced(client(&kubeconfig(NAME)).await?);
+                let maps: Api<ConfigMap> = Api::default_namespaced(client(&kubeconfig(SINGLE)).await?);
                 let clients = (0..CLIENTS).map(|_| send(&maps, &stopped));
                 let mut sent = Sent::default();
                 for one in futures::future::join_all(clients).await {
@@ -156,7 +156,7 @@ async fn send(maps: &Api<ConfigMap>, stop: &AtomicBool) -> Sent {
 
 #[test]
 fn a_webhooks_certificate_and_pods_are_replaced_under_load() -> Result<()> {
-    let test = TestCluster::start(NAME)?;
+    let test = TestCluster::in_turn()?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(&[&["--namespace=hooks"], args].concat());
     let certificate = || Certificate::new(vec!["server.hooks.svc".to_owned()]);
     let (first, second) = (certificate()?, certificate()?);

@@ -289,7 +289,7 @@ fn together() -> [Case; 2] {
 /// correct mode [LinuxOnly] [NodeConformance]`.
 #[test]
 fn volumes_show_what_they_are_made_from() -> Result<()> {
-    let test = TestCluster::start("e2e-volumes")?;
+    let test = TestCluster::in_turn()?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     test.apply(BEFORE)?;
     let node = kubectl(&["get", "nodes", "-o", "jsonpath={.items[0].status.allocatable}"])?;
