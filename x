@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs the build dependencies, then runs xtask. `./x help` lists the commands.
+# Checks the host, installs the build dependencies, then runs xtask. `./x help` lists the commands.
 set -eu
 cd "$(dirname "$0")"
 started=$(date +%s)
@@ -9,22 +9,92 @@ if [ "$(id -u)" = 0 ]; then default_cache=/var/cache/skep; else default_cache="$
 export SKEP_CACHE_DIR="${SKEP_CACHE_DIR:-$default_cache}"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$SKEP_CACHE_DIR/target}"
 export PATH="$SKEP_CACHE_DIR/tools/bin:$PATH:$HOME/.cargo/bin"
-# CI builds once and runs no debugger.
-[ -z "${CI:-}" ] || export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false
 # The LLVM of the eBPF toolchain.
 export LLVM_PREFIX="${LLVM_PREFIX:-/usr/lib/llvm-22}"
 
 say() { printf 'x: %s\n' "$*" >&2; }
 die() { say "$*"; exit 1; }
 
+# step NAME COMMAND…: runs a command, and prints a line every five seconds meanwhile.
+step() {
+    name=$1 status=0
+    shift
+    (
+        seconds=0
+        while sleep 5 2>/dev/null && kill -0 $$ 2>/dev/null; do say "$name ($((seconds += 5)) s)"; done
+    ) >/dev/null &
+    ticker=$!
+    "$@" || status=$?
+    kill $ticker
+    return $status
+}
+
+unfit=
+refuse() { say "$*"; unfit=yes; }
+
+check_resources() {
+    memory_mib=$(awk '$1 == "MemTotal:" { print int($2 / 1024) }' /proc/meminfo)
+    # A container's limit.
+    for limit in $(cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null); do
+        [ "$limit" = max ] || [ $((limit >> 20)) -ge "$memory_mib" ] || memory_mib=$((limit >> 20))
+    done
+    [ "$memory_mib" -ge 5500 ] || refuse "this host has $memory_mib MiB of memory, and compiling Skep needs 6 GiB: add memory"
+
+    if [ -e "$CARGO_TARGET_DIR/debug/skep" ]; then needed_gib=3; else needed_gib=15; fi
+    directory=$CARGO_TARGET_DIR
+    until [ -d "$directory" ]; do directory=$(dirname "$directory"); done
+    free_gib=$(df -Pk "$directory" | awk 'NR == 2 { print int($4 / 1048576) }')
+    [ "$free_gib" -ge $needed_gib ] ||
+        refuse "$directory has $free_gib GiB free, and the build needs $needed_gib GiB: free space, or set SKEP_CACHE_DIR to another disk"
+}
+
+# What can be known without compiling. A node probes the kernel's features when it starts.
+check_node() {
+    if [ "$(id -u)" != 0 ]; then
+        refuse "a cluster needs root, to load eBPF programs and run containers: run sudo -E env \"PATH=\$PATH\" ./x $*"
+    elif ! unshare --net --mount true 2>/dev/null; then
+        refuse "root cannot create namespaces here: use a virtual machine, or a container with --privileged"
+    fi
+
+    release=$(uname -r)
+    version=$(echo "$release" | awk -F. '{ print $1 * 1000 + int($2) }')
+    upgrade="boot Linux 6.12 or newer (Debian 12 has it in bookworm-backports, Ubuntu 24.04 in linux-generic-hwe-24.04)"
+    if [ "$version" -lt 6006 ]; then
+        refuse "Linux $release is too old for Skep's eBPF programs: $upgrade"
+    elif [ "$version" -lt 6012 ]; then
+        say "warning: Linux $release is untested, and may reject Skep's eBPF programs; if it does, $upgrade"
+    fi
+    grep -qw bpf /proc/filesystems || refuse "the kernel has no eBPF: boot one with CONFIG_BPF_SYSCALL=y"
+    grep -q ' cgroup2 rw' /proc/self/mounts ||
+        refuse "no writable cgroup v2 is mounted: boot with systemd.unified_cgroup_hierarchy=1, or use a container with --privileged"
+}
+
+check_host() {
+    [ "$(uname -s)" = Linux ] || die "Skep needs Linux: use a virtual machine with Debian 13"
+    case " $* " in
+    *" --help "* | *" -h "*) ;;
+    " demo "* | " up "* | " cluster up "* | " cluster --name"*" up "* | " conformance "* | " soak "* | \
+        " bench dispatch "* | " fuzz objects "* | " fuzz packets "*) check_resources; check_node "$@" ;;
+    " test"*" -p "* | " test"*" --package"*) check_resources ;;
+    # Without root, the tests that need a node are skipped.
+    " test "*) check_resources; [ "$(id -u)" != 0 ] || check_node "$@" ;;
+    " build "* | " lint "* | " bench "* | " package "* | " release "*) check_resources ;;
+    esac
+    [ -z "$unfit" ] || die "nothing was installed or compiled; SKEP_SKIP_HOST_CHECK=1 skips these checks"
+}
+
 # By line: compiling; RocksDB bindings and gRPC; running nodes; checking that no netfilter rules are used; fetching
 # kubectl; DNS tests with a second C library.
 packages="gcc g++ make libc6-dev
 libclang-dev protobuf-compiler
-containerd runc busybox-static iproute2
+busybox-static iproute2
 iptables nftables
 python3-pip
 musl-tools"
+# Debian's packages conflict with Docker's containerd.io, which has both binaries.
+for runtime in containerd runc; do PATH="$PATH:/usr/sbin" command -v $runtime >/dev/null || packages="$packages $runtime"; done
+# The static libraries that conda-forge's RocksDB needs.
+! command -v micromamba >/dev/null || packages="$packages libsnappy-dev libzstd-dev zlib1g-dev"
 # Tools that the Kubernetes e2e tests run in containers, and openssl for their server certificate.
 conformance_packages="curl bind9-dnsutils netcat-openbsd openssl wget"
 # The cross compiler and the emulator are for the architecture that this machine does not have.
@@ -33,8 +103,8 @@ cross_packages="g++-$foreign-linux-gnu qemu-user-static"
 vm_packages="qemu-system-x86 qemu-system-arm qemu-user-static mmdebstrap e2fsprogs openssh-client curl dnsmasq-base tcpdump"
 # The eBPF toolchain. Only needed to change the programs: the repository has the built objects.
 ebpf_packages="rustc-web cargo-web libstd-rust-web-dev-bpf llvm-22-dev libpolly-22-dev"
-# For the dashboard's browser tests, and for booting systemd in namespaces. Other hosts may skip these tests.
-ci_packages="chromium chromium-driver
+# For the dashboard's browser tests, and for booting systemd in namespaces.
+long_test_packages="chromium chromium-driver
 systemd dbus-daemon dbus-system-bus-common crun"
 
 installed() { [ "$(dpkg-query -W -f='${db:Status-Status}' "$1" 2>/dev/null)" = installed ]; }
@@ -45,16 +115,15 @@ install_packages() {
     [ -n "$missing" ] || return 0
     [ "$(id -u)" = 0 ] || die "missing packages; run as root: apt-get install --no-install-recommends$missing"
     say "installing Debian packages:$missing"
-    apt-get -qq update
+    step "update the package index" apt-get -qq update
     # shellcheck disable=SC2086
-    DEBIAN_FRONTEND=noninteractive apt-get -qq install --no-install-recommends $missing >/dev/null
+    step "install Debian packages" env DEBIAN_FRONTEND=noninteractive apt-get -qq install --no-install-recommends $missing >/dev/null
 }
 
 install_bpf_linker() {
     command -v bpf-linker >/dev/null && return 0
-    say "compiling bpf-linker (about five minutes on two cores)"
-    LLVM_SYS_221_PREFIX=$LLVM_PREFIX CARGO_TARGET_DIR="$SKEP_CACHE_DIR/tools/build" cargo install --quiet --locked \
-        --root "$SKEP_CACHE_DIR/tools" bpf-linker --version 0.13.0 --no-default-features --features llvm-22
+    step "compile bpf-linker" env LLVM_SYS_221_PREFIX="$LLVM_PREFIX" CARGO_TARGET_DIR="$SKEP_CACHE_DIR/tools/build" \
+        cargo install --quiet --locked --debug --root "$SKEP_CACHE_DIR/tools" bpf-linker --version 0.13.0 --no-default-features --features llvm-22
     rm -rf "$SKEP_CACHE_DIR/tools/build"
 }
 
@@ -64,11 +133,12 @@ case "${1:-help}${CI:+-ci}" in ebpf* | lint-ci | test-ci) builds_ebpf=yes ;; *) 
 case "$*" in release* | package*) packages="$packages rpm" ;; esac
 case "$*" in release* | package*--arch*) packages="$packages $cross_packages" ;; esac
 [ "${1:-}" != vm ] || packages="$packages $vm_packages"
-[ "${1:-}${CI:+-ci}" != test-ci ] || packages="$packages $ci_packages"
+case "$*" in test*--all*) [ "$(id -u)" != 0 ] || packages="$packages $long_test_packages" ;; esac
 
 case "${1:-help}" in
 help | --help | -h) ;;
 *)
+    [ -n "${SKEP_SKIP_HOST_CHECK:-}" ] || check_host "$@"
     command -v cargo >/dev/null || die "cargo is missing; install Rust with rustup (https://rustup.rs), then run this again"
     if command -v dpkg-query >/dev/null && command -v apt-get >/dev/null; then
         # shellcheck disable=SC2086
@@ -95,5 +165,5 @@ fi
 SKEP_STEPS="$started $(date +%s)"
 export SKEP_STEPS
 # Use the workspace's unified features, so that nothing is compiled twice.
-cargo build --quiet --locked --workspace --bin xtask
+step "compile this tool (xtask)" cargo build --quiet --locked --workspace --bin xtask
 exec "$CARGO_TARGET_DIR/debug/xtask" "$@"

@@ -23,6 +23,8 @@ mod package;
 mod paths;
 mod release;
 mod rocksdb;
+#[cfg(test)]
+mod script_tests;
 mod shell;
 mod sim;
 mod soak;
@@ -50,7 +52,7 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Build, start a cluster, send traffic through its Services, print a report, and tear it down.
+    /// Build, start two nodes with 2,000 Services, measure them, print a report, and tear it down.
     Demo(demo::Args),
     /// Build, and run a cluster in the foreground until Ctrl-C.
     Up(up::Args),
@@ -63,7 +65,7 @@ enum Verb {
     /// Run kubectl against the cluster of `./x up`, or the local one that $KUBECONFIG names.
     #[command(disable_help_flag = true)]
     Kubectl(kubectl::Args),
-    /// Run all tests, or filter them by package or name.
+    /// Run the tests. The long ones need --all, or a name.
     Test(test::Args),
     /// Run the Kubernetes e2e suite against a cluster, and write docs/conformance.md.
     Conformance(conformance::Args),
