@@ -1,101 +1,105 @@
-//! `./x demo`: an end-to-end run with a report.
+//! `./x demo`: two nodes with thousands of Services, measured, with a report on one screen.
 
 mod report;
-mod traffic;
+mod rollout;
+mod services;
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
-use skep_testkit::cluster::Cluster;
+use anyhow::{Result, bail, ensure};
+use skep_testkit::fleet::{self, Fleet, Options, SERVER};
 
 use crate::build::{self, Profile};
 use crate::cluster::{self, manifest};
-use crate::shell::say;
-use crate::{kubectl, up};
+use crate::shell::{read, say};
+use crate::{steps, up};
 use report::Report;
-use traffic::Counts;
 
 const NAME: &str = "demo";
-const ROLLOUT_WITHIN: &str = "--timeout=120s";
+/// The clients run on the first node, and the backend of the many Services on the second.
+const NODES: [&str; 2] = ["demo-1", "demo-2"];
+const WITHIN: Duration = Duration::from_mins(5);
 
 #[derive(clap::Args)]
+#[command(after_help = "Example: ./x demo --keep")]
 pub(crate) struct Args {
     /// The API server address for local kubectl. Port 0 selects a free one.
     #[arg(long, default_value = "127.0.0.1:0")]
     listen: SocketAddr,
-    /// Leave the cluster running at the end; `./x clean` removes it.
+    /// Leave the cluster running, and print the dashboard's URL.
     #[arg(long)]
     keep: bool,
 }
 
-/// Builds, starts a cluster, sends traffic, reports, and tears down. Fails if any request failed.
+/// Builds, starts a cluster, measures it, tears it down, and reports. Fails if any request failed.
 pub(crate) fn run(args: &Args) -> Result<()> {
-    let mut report = Report::default();
     build::run(Profile::Dev)?;
-    report.step("images and kubectl", || {
-        kubectl::path()?;
-        cluster::artifacts(Profile::Dev).map(drop)
-    })?;
+    let artifacts = step("build the images and fetch kubectl", || cluster::artifacts(Profile::Dev))?;
     up::stop_on_signals()?;
-    let cluster = report.step("start the cluster", || cluster::start(NAME, args.listen, Profile::Dev))?;
-    let outcome = exercise(&cluster, &mut report);
-    if args.keep {
-        say("the cluster keeps running; ./x clean removes it");
-        cluster.keep_running();
-    } else {
-        report.step("stop the cluster", || cluster.stop())?;
+    let options = Options { nodes: 2, listen: args.listen, ..Options::default() };
+    let fleet = step("start two nodes", || Fleet::start(NAME, &artifacts, options))?;
+    let report = measure(&fleet, args.keep);
+    fleet.keep_running();
+    if !args.keep {
+        steps::step("remove the cluster", || fleet::remove(NAME, &artifacts.skep))?;
+    } else if report.is_err() {
+        say(&format!("the cluster keeps running; ./x cluster --name {NAME} down removes it"));
     }
-    outcome?;
-    report.close()
+    let report = report?;
+    steps::print();
+    print!("\n{report}");
+    ensure!(report.is_ok(), "the demo failed; ./x demo --keep leaves the cluster and its logs to inspect");
+    Ok(())
 }
 
-fn exercise(cluster: &Cluster, report: &mut Report) -> Result<()> {
-    report.ready_ms = cluster.ready_after.as_millis();
-    report.step("apply the Deployment and the Services", || {
-        cluster.kubectl(&["apply", "-f", &manifest("echo.yaml")])?;
-        rollout(cluster)
+fn measure(fleet: &Fleet, keep: bool) -> Result<Report> {
+    step("start the pods", || {
+        fleet.kubectl(&["apply", "-f", &manifest("echo.yaml"), "-f", &manifest("many.yaml")])?;
+        rollout::wait(fleet)?;
+        fleet.kubectl(&["wait", "--for=condition=Ready", "--timeout=120s", "pods", "--all", "--all-namespaces"])
     })?;
-    let counts = report.step("3,000 connections to the ClusterIP from a pod", || traffic::from_pod(cluster))?;
-    report.count("ClusterIP from a pod", counts);
-    let address = service_address(cluster)?;
-    let counts =
-        report.step("300 connections to the ClusterIP from the node", || traffic::from_node(cluster, address))?;
-    report.count("ClusterIP from the node", counts);
-    let counts = report.step("300 connections to the NodePort from outside", || traffic::from_outside(cluster))?;
-    report.count("NodePort from outside", counts);
-
-    report.step("start a steady load", || traffic::start_load(cluster))?;
-    report.step("delete a pod under load", || delete_a_pod(cluster))?;
-    report.step("scale to 5 under load", || {
-        cluster.kubectl(&["scale", "deployment/echo", "--replicas=5"])?;
-        rollout(cluster)
-    })?;
-    report.step("roll out v2 under load", || {
-        cluster.kubectl(&["set", "image", "deployment/echo", "echo=skep-echo:v2"])?;
-        rollout(cluster)
-    })?;
-    let (http, udp) = report.step("stop the load", || traffic::stop_load(cluster))?;
-    report.count("steady HTTP load while pods change", http);
-    report.count("steady UDP load while pods change", udp);
-    report.observe(cluster)
+    Ok(Report {
+        programming: step(&format!("create {} Services", services::COUNT), || services::create(fleet))?,
+        connect_us: step("time connect()", || services::time_connect(fleet))?,
+        rollout: step("roll out a new version under load", || rollout::run(fleet))?,
+        explanation: step("explain a connection", || services::explain(fleet))?,
+        netfilter_rules: netfilter_rules(fleet)?,
+        ready_after: fleet.ready_after,
+        rss_mib: fleet.rss_mib(SERVER)? + fleet.rss_mib(NODES[0])?,
+        kept_server: keep.then(|| open_dashboard(fleet)).transpose()?,
+    })
 }
 
-fn rollout(cluster: &Cluster) -> Result<()> {
-    cluster.kubectl(&["rollout", "status", "deployment/echo", ROLLOUT_WITHIN]).map(drop)
+/// Runs a step, unless interrupted.
+fn step<T>(name: &str, f: impl FnOnce() -> Result<T>) -> Result<T> {
+    ensure!(!up::stopping(), "interrupted before: {name}");
+    steps::step(name, f)
 }
 
-fn delete_a_pod(cluster: &Cluster) -> Result<()> {
-    let pods = cluster.kubectl(&["get", "pods", "-l", "app=echo", "-o", "name"])?;
-    let pod = pods.lines().next().context("the Deployment has no pod")?;
-    cluster.kubectl(&["delete", pod])?;
-    rollout(cluster)
+/// Creates the account to sign in with, and returns the server's URL.
+fn open_dashboard(fleet: &Fleet) -> Result<String> {
+    fleet.kubectl(&["create", "serviceaccount", "admin"])?;
+    fleet.kubectl(&[
+        "create",
+        "clusterrolebinding",
+        NAME,
+        "--clusterrole=cluster-admin",
+        "--serviceaccount=default:admin",
+    ])?;
+    fleet.kubectl(&["config", "view", "--minify", "-o", "jsonpath={..server}"])
 }
 
-fn service_address(cluster: &Cluster) -> Result<SocketAddr> {
-    let address =
-        cluster.kubectl(&["get", "service", "echo", "-o", "jsonpath={.spec.clusterIP}:{.spec.ports[0].port}"])?;
-    address.parse().with_context(|| format!("the Service's address {address}"))
+fn netfilter_rules(fleet: &Fleet) -> Result<Vec<String>> {
+    let mut rules = Vec::new();
+    for node in NODES {
+        for (binary, args) in [("iptables-save", &[][..]), ("iptables-legacy-save", &[]), ("nft", &["list", "ruleset"])]
+        {
+            let text = read(fleet.on_node(node, binary)?.args(args))?;
+            rules.extend(text.lines().filter(|line| !line.starts_with('#')).map(|line| format!("{node}: {line}")));
+        }
+    }
+    Ok(rules)
 }
 
 /// Polls every 100 ms until `condition` returns a value. Stops early on Ctrl-C.
@@ -113,9 +117,4 @@ pub(crate) fn poll<T>(what: &str, bound: Duration, mut condition: impl FnMut() -
         }
         std::thread::sleep(Duration::from_millis(100));
     }
-}
-
-/// Sum of several counts.
-pub(crate) fn total<'a>(counts: impl Iterator<Item = &'a Counts>) -> (u64, u64) {
-    counts.fold((0, 0), |(requests, failed), counts| (requests + counts.requests, failed + counts.failed))
 }

@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use skep_testkit::cluster::{kubeconfig, state_dir};
+use skep_testkit::cluster::{Artifacts, kubeconfig, state_dir};
 use skep_testkit::fleet::{self, Family, Fleet, Options};
 
 use crate::build::{self, Profile};
-use crate::cluster;
 use crate::shell::say;
+use crate::{cluster, kubectl};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -99,7 +99,9 @@ fn family(text: &str) -> Result<Family> {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let name = args.name.as_str();
-    let open = || Fleet::open(name, &cluster::artifacts(Profile::Dev)?);
+    let open = || {
+        Fleet::open(name, &Artifacts { skep: build::skep(Profile::Dev), kubectl: kubectl::path()?, images: Vec::new() })
+    };
     match &args.verb {
         Verb::Up(up) => start(name, up)?,
         Verb::Down => fleet::remove(name, &build::skep(Profile::Dev))?,
