@@ -58,12 +58,8 @@ check_node() {
 
     release=$(uname -r)
     version=$(echo "$release" | awk -F. '{ print $1 * 1000 + int($2) }')
-    upgrade="boot Linux 6.12 or newer (Debian 12 has it in bookworm-backports, Ubuntu 24.04 in linux-generic-hwe-24.04)"
-    if [ "$version" -lt 6006 ]; then
-        refuse "Linux $release is too old for Skep's eBPF programs: $upgrade"
-    elif [ "$version" -lt 6012 ]; then
-        say "warning: Linux $release is untested, and may reject Skep's eBPF programs; if it does, $upgrade"
-    fi
+    [ "$version" -ge 6001 ] ||
+        refuse "Linux $release is too old for Skep's eBPF programs: boot Linux 6.1 or newer, as Debian 12 and Ubuntu 24.04 have"
     grep -qw bpf /proc/filesystems || refuse "the kernel has no eBPF: boot one with CONFIG_BPF_SYSCALL=y"
     grep -q ' cgroup2 rw' /proc/self/mounts ||
         refuse "no writable cgroup v2 is mounted: boot with systemd.unified_cgroup_hierarchy=1, or use a container with --privileged"
@@ -97,8 +93,8 @@ for runtime in containerd runc; do PATH="$PATH:/usr/sbin" command -v $runtime >/
 ! command -v micromamba >/dev/null || packages="$packages libsnappy-dev libzstd-dev zlib1g-dev"
 # Tools that the Kubernetes e2e tests run in containers, and openssl for their server certificate.
 conformance_packages="curl bind9-dnsutils netcat-openbsd openssl wget"
-# The cross compiler and the emulator are for the architecture that this machine does not have.
-if [ "$(uname -m)" = aarch64 ]; then foreign=x86-64; else foreign=aarch64; fi
+# The cross compiler is for the architecture that this machine does not have. The emulator boots older kernels.
+if [ "$(uname -m)" = aarch64 ]; then foreign=x86-64 emulator=qemu-system-arm; else foreign=aarch64 emulator=qemu-system-x86; fi
 cross_packages="g++-$foreign-linux-gnu qemu-user-static"
 vm_packages="qemu-system-x86 qemu-system-arm qemu-user-static mmdebstrap e2fsprogs openssh-client curl dnsmasq-base tcpdump"
 # The eBPF toolchain. Only needed to change the programs: the repository has the built objects.
@@ -130,6 +126,7 @@ install_bpf_linker() {
 # CI checks that the committed eBPF objects match their source.
 case "${1:-help}${CI:+-ci}" in ebpf* | lint-ci | test-ci) builds_ebpf=yes ;; *) builds_ebpf= ;; esac
 [ "${1:-}" != conformance ] || packages="$packages $conformance_packages"
+case "$*" in lint* | test*--all* | test*--lint*) packages="$packages $emulator" ;; esac
 case "$*" in release* | package*) packages="$packages rpm" ;; esac
 case "$*" in release* | package*--arch*) packages="$packages $cross_packages" ;; esac
 [ "${1:-}" != vm ] || packages="$packages $vm_packages"

@@ -3,6 +3,7 @@
 mod bugreport;
 mod capture;
 mod cluster;
+mod conntrack;
 mod events;
 mod explain;
 mod filter;
@@ -17,7 +18,6 @@ mod remote;
 mod source;
 mod table;
 mod top;
-mod translation;
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -64,7 +64,8 @@ Examples:
   skep net policy preview -f deny.yaml        the connections that new policies would deny
   skep net policy suggest -n shop             policies for the connections that were seen
   skep net ct get 10.42.0.7
-  skep net nat stats                          source port usage
+  skep net ct stats                           usage of the connection table and of source ports
+  skep net ct delete 203.0.113.9              forget the connections of an address
   skep net verify --repair                    show differences, and repair them after confirmation
   skep net --node worker-2 service list       another node, through the API server
   skep net prog stats                         run count and run time of each program
@@ -119,9 +120,9 @@ enum Noun {
     /// Session affinity: the last backend of each client.
     #[command(subcommand)]
     Affinity(Lookup),
-    /// NAT entries: Service connections and masqueraded pod traffic.
+    /// The tracked connections that are translated.
     #[command(subcommand)]
-    Nat(Nat),
+    Nat(Connections),
     /// Endpoints: the pods of this node.
     #[command(subcommand, visible_alias = "ep")]
     Endpoint(Lookup),
@@ -156,9 +157,9 @@ enum Noun {
     /// Domain names: the addresses that pods have resolved for the names in their policies.
     #[command(subcommand)]
     Fqdn(Lookup),
-    /// Connection tracking: the connections of pods that a policy selects.
+    /// Connection tracking: the connections that are translated per packet, or have a policy.
     #[command(subcommand)]
-    Ct(Lookup),
+    Ct(Ct),
     /// Stream connections, refusals and drops until interrupted, or show the recent ones.
     Flows(FlowsArgs),
     /// Capture the packets of a pod, a Service or an address on this node as pcapng, before and
@@ -250,15 +251,31 @@ enum Prefix {
 }
 
 #[derive(Subcommand)]
-enum Nat {
-    /// List all NAT entries.
+enum Ct {
+    #[command(flatten)]
+    Show(Connections),
+    /// Delete connections, and print them. Translated ones may break.
+    Delete {
+        /// ADDRESS or ADDRESS:PORT of any end, or a Service as NAMESPACE/NAME.
+        #[arg(required_unless_present = "all")]
+        target: Option<String>,
+        /// Delete all connections of the node.
+        #[arg(long, conflicts_with = "target")]
+        all: bool,
+    },
+}
+
+#[derive(Subcommand)]
+enum Connections {
+    /// List all connections.
     List,
-    /// Show NAT entries by ADDRESS, ADDRESS:PORT or SERVICE.
+    /// Show connections by ADDRESS, ADDRESS:PORT or SERVICE.
     Get {
         /// The address or Service to look up.
         target: String,
     },
-    /// Show table usage, and the destinations that are closest to source port exhaustion.
+    /// Count connections by kind and state, and show the destinations that use most source ports.
+    #[command(visible_alias = "count")]
     Stats,
 }
 
@@ -371,18 +388,13 @@ async fn show(source: &mut Source, out: &Printer, noun: &Noun, kubeconfig: Optio
             print_found(out, "maglev", target, &found, table::maglev_details)
         }
         Noun::Affinity(Lookup::List) => {
-            out.rows(&source.get::<Vec<v1::Affinity>>("affinity", &[]).await?, translation::affinity)
+            out.rows(&source.get::<Vec<v1::Affinity>>("affinity", &[]).await?, conntrack::affinity)
         }
         Noun::Affinity(Lookup::Get { target }) => {
-            let found = translation::find_clients(source.get("affinity", &[]).await?, target);
-            print_found(out, "affinity", target, &found, translation::affinity)
+            let found = conntrack::find_clients(source.get("affinity", &[]).await?, target);
+            print_found(out, "affinity", target, &found, conntrack::affinity)
         }
-        Noun::Nat(Nat::List) => out.rows(&source.get::<Vec<v1::Translation>>("nat", &[]).await?, translation::flows),
-        Noun::Nat(Nat::Get { target }) => {
-            let found = translation::find(source.get("nat", &[]).await?, target);
-            print_found(out, "nat", target, &found, translation::flows)
-        }
-        Noun::Nat(Nat::Stats) => out.one(&source.get("nat-stats", &[]).await?, translation::stats),
+        Noun::Nat(verb) => show_connections(source, out, "nat", verb).await,
         Noun::Endpoint(Lookup::List) => out.rows(&source.endpoints().await?, table::endpoints),
         Noun::Endpoint(Lookup::Get { target }) => {
             let found = find::endpoints(source.endpoints().await?, target);
@@ -425,10 +437,17 @@ async fn show(source: &mut Source, out: &Printer, noun: &Noun, kubeconfig: Optio
             let found = policy::find_resolved(source.get("fqdn", &[]).await?, target);
             print_found(out, "fqdn", target, &found, policy::resolved)
         }
-        Noun::Ct(Lookup::List) => out.rows(&source.flows().await?, policy::flows),
-        Noun::Ct(Lookup::Get { target }) => {
-            let found = policy::find_flows(source.flows().await?, target);
-            print_found(out, "ct", target, &found, policy::flows)
+        Noun::Ct(Ct::Show(verb)) => show_connections(source, out, "ct", verb).await,
+        Noun::Ct(Ct::Delete { target, .. }) => {
+            ensure!(
+                out.filter().is_empty(),
+                "filters do not limit what is deleted: give an address or a Service as TARGET"
+            );
+            let deleted = source.delete_connections(target.clone()).await?;
+            match target {
+                Some(target) => print_found(out, "ct", target, &deleted, conntrack::flows),
+                None => out.rows(&deleted, conntrack::flows),
+            }
         }
         Noun::Flows(flows) => match (source.watch_flows(flows.request(out)).await?, flows.since) {
             (batches, Some(_)) => flows::history([batches], false, out).await,
@@ -459,6 +478,16 @@ async fn show(source: &mut Source, out: &Printer, noun: &Noun, kubeconfig: Optio
         }
         Noun::Top => top::run(source).await,
         Noun::Debug => source.debug(out).await,
+    }
+}
+
+async fn show_connections(source: &mut Source, out: &Printer, noun: &str, verb: &Connections) -> Result<ExitCode> {
+    match verb {
+        Connections::List => out.rows(&source.get::<Vec<_>>(noun, &[]).await?, conntrack::flows),
+        Connections::Get { target } => {
+            print_found(out, noun, target, &source.get::<Vec<_>>(noun, &[("target", target)]).await?, conntrack::flows)
+        }
+        Connections::Stats => out.one(&source.get("ct-stats", &[]).await?, conntrack::stats),
     }
 }
 

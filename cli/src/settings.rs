@@ -356,13 +356,23 @@ pub(crate) struct Node {
     #[arg(long, value_name = "FILTER", value_parser = FlowExport::parse_filter)]
     flow_export_filter: Option<skep_observe::v1::WatchFlowsRequest>,
     /// XDP mode for forwarding external traffic to backends on other nodes: native (in the driver),
-    /// off (at tcx), or auto (native if the drivers support it and there is no tunnel).
+    /// off (at tc), or auto (native if the drivers support it and there is no tunnel).
     #[arg(long, default_value_t = skep_noded::Xdp::Auto, value_name = "MODE")]
     pub(crate) xdp: skep_noded::Xdp,
     /// Where pods' connections to Services are translated, unless a pod's annotations decide:
     /// socket (in system calls) or packet (outside the pod, as service meshes need).
     #[arg(long, default_value_t = skep_noded::ServiceTranslation::Socket, value_name = "MODE")]
     service_translation: skep_noded::ServiceTranslation,
+    /// Size of the connection table [default: 245760, a quarter of that below 2 GiB of memory,
+    /// twice from 48 GiB, four times from 96 GiB].
+    #[arg(long, value_name = "CONNECTIONS", value_parser = clap::value_parser!(u32).range(64..=1 << 24))]
+    pub(crate) conntrack_max: Option<u32>,
+    /// Idle timeouts of tracked connections [default: tcp-syn-sent=2m, tcp-syn-recv=1m,
+    /// tcp-established=120h, tcp-unacknowledged=5m, tcp-fin-wait=2m, tcp-close-wait=1h,
+    /// tcp-last-ack=30s, tcp-time-wait=2m, tcp-close=10s, udp=30s, udp-stream=2m, icmp=30s,
+    /// generic=10m].
+    #[arg(long, value_name = "STATE=DURATION,...", value_parser = conntrack_timeouts)]
+    pub(crate) conntrack_timeouts: Option<skep_noded::Timeouts>,
     /// Give new pods netkit interfaces instead of veths, if the kernel has them.
     #[arg(long)]
     netkit: bool,
@@ -572,6 +582,8 @@ impl Node {
             },
             traces: None,
             xdp: self.xdp,
+            conntrack_max: self.conntrack_max,
+            conntrack_timeouts: self.conntrack_timeouts.unwrap_or_default(),
             service_translation: self.service_translation,
             netkit: self.netkit,
             masquerade_except: self.masquerade_except.clone(),
@@ -633,6 +645,13 @@ fn one_of_each<'a>(flag: &str, ranges: &'a [IpNet]) -> Result<&'a [IpNet]> {
         bail!("{flag}: at most one range of each address family is allowed");
     }
     Ok(ranges)
+}
+
+fn conntrack_timeouts(text: &str) -> Result<skep_noded::Timeouts, String> {
+    text.split(',').try_fold(skep_noded::Timeouts::default(), |timeouts, pair| {
+        let (state, timeout) = pair.trim().split_once('=').ok_or("expected STATE=DURATION, such as udp=10s")?;
+        timeouts.with(state, duration(timeout)?)
+    })
 }
 
 /// Parses a duration such as 90s, 24h or 1m30s.

@@ -1,5 +1,5 @@
 #cloud-config
-# The first server of a cluster, on Debian 13 or another system with kernel 6.12 or newer.
+# The first server of a cluster, on Debian 13 or another system with kernel 6.1 or newer.
 # Set the URL of your package (./x package), and its hash from SHA256SUMS.
 package_update: true
 packages: [containerd, runc, curl, ca-certificates]

@@ -8,14 +8,16 @@ tests:
         values: 1x5 0x20
       - series: up{job="apiserver", instance="s:6443"}
         values: 1x30
+      - series: skep_drops_total{job="node", node="a", reason="nat_ports"}
+        values: 0+600x30
       - series: skep_drops_total{job="node", node="a", reason="table_full"}
         values: 0+600x30
       - series: skep_drops_total{job="node", node="a", reason="ingress_policy"}
         values: 0+600x30
       - series: skep_bpf_map_pressure{job="node", node="a", map="SVC"}
         values: 0.95x30
-      - series: skep_bpf_map_pressure{job="node", node="a", map="CT"}
-        values: 1x30
+      - series: skep_bpf_map_pressure{job="node", node="a", map="CONNTRACK"}
+        values: 0.5x30
     alert_rule_test:
       - alertname: NodeDown
         eval_time: 5m
@@ -29,9 +31,15 @@ tests:
       - alertname: PacketsDropped
         eval_time: 20m
         exp_alerts:
+          - exp_labels: {severity: warning, node: a, reason: nat_ports}
+            exp_annotations:
+              summary: "Node a drops 10 packets per second (nat_ports). See `skep net drops`."
+      - alertname: ConntrackFull
+        eval_time: 20m
+        exp_alerts:
           - exp_labels: {severity: warning, node: a, reason: table_full}
             exp_annotations:
-              summary: "Node a drops 10 packets per second (table_full). See `skep net drops`."
+              summary: "Node a refuses new connections: its connection table or a share of it is full. See `skep net ct stats`."
       - alertname: MapAlmostFull
         eval_time: 20m
         exp_alerts:

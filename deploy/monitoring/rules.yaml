@@ -104,13 +104,19 @@ groups:
         annotations:
           summary: "Node {{ $labels.node }} takes {{ $value | humanizeDuration }} to program new endpoints."
       - alert: MapAlmostFull
-        expr: skep_bpf_map_pressure{job="node", map!~"CT|CT_CACHE|NAT"} > 0.9
+        expr: skep_bpf_map_pressure{job="node"} > 0.9
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the map {{ $labels.map }} on node {{ $labels.node }} is in use."
+      - alert: ConntrackFull
+        expr: node:skep_drops_total:rate5m{reason="table_full"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.node }} refuses new connections: its connection table or a share of it is full. See `skep net ct stats`."
       - alert: PacketsDropped
-        expr: node:skep_drops_total:rate5m{reason!~".*_policy|source|no_backend|not_unicast"} > 1
+        expr: node:skep_drops_total:rate5m{reason!~".*_policy|source|no_backend|not_unicast|table_full"} > 1
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -1,4 +1,4 @@
-# Nodes need Linux 6.12 or newer, cgroup v2 and bpffs.
+# Nodes need Linux 6.1 or newer, cgroup v2 and bpffs.
 
 # The API server's own address, e.g. https://192.0.2.10:6443. Required, because the `kubernetes` Service works only once a proxy
 # runs.

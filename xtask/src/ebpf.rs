@@ -1,7 +1,7 @@
 //! Builds the eBPF programs, which have their own workspace, target and toolchain.
 //!
-//! The built objects are committed in `ebpf/objects`, so the toolchain is only needed to change
-//! them. The file `source` next to them has the digest of their sources.
+//! The built object is committed in `ebpf/objects`, so the toolchain is only needed to change it.
+//! The file `source` next to it has the digest of its sources.
 //!
 //! Two toolchains are known to work: Debian's `rustc-web` with a prebuilt `core`
 //! (`libstd-rust-web-dev-bpf`), and a rustup nightly with `rust-src`.
@@ -20,19 +20,12 @@ const TARGET: &str = "bpfel-unknown-none";
 /// Separates the words of `CARGO_ENCODED_RUSTFLAGS`.
 const UNIT_SEPARATOR: &str = "\u{1f}";
 
-/// Rebuilds all programs, and writes the objects into the repository.
+/// Rebuilds the programs, and writes the object into the repository.
 pub(crate) fn build() -> Result<()> {
-    let (source, built) = (source()?, compile()?);
-    let objects = objects();
-    if objects.exists() {
-        fs::remove_dir_all(&objects).with_context(|| format!("remove {}", objects.display()))?;
-    }
-    fs::create_dir_all(&objects).with_context(|| format!("create {}", objects.display()))?;
-    for (name, object) in built {
-        fs::copy(object, objects.join(&name)).with_context(|| format!("write the object of {name}"))?;
-    }
-    fs::write(objects.join("source"), source)?;
-    say(&format!("eBPF programs in {}", objects.display()));
+    let source = source()?;
+    fs::copy(compile()?, object()).with_context(|| format!("write {}", object().display()))?;
+    fs::write(object().with_file_name("source"), source)?;
+    say(&format!("eBPF programs in {}", object().display()));
     Ok(())
 }
 
@@ -49,14 +42,41 @@ pub(crate) fn refresh() -> Result<()> {
     run(Command::new(paths::root().join("x")).arg("ebpf"))
 }
 
-/// Fails if a committed object does not match its source.
+/// Fails if the committed object does not match its source.
 pub(crate) fn verify() -> Result<()> {
     const ADVICE: &str = "run ./x ebpf and commit ebpf/objects";
-    for (name, object) in compile()? {
-        let held = code(&objects().join(&name)).context(ADVICE)?;
-        ensure!(held == code(&object)?, "the object of {name} does not match its source: {ADVICE}");
-    }
+    ensure!(code(&object()).context(ADVICE)? == code(&compile()?)?, "the object does not match its source: {ADVICE}");
     Ok(())
+}
+
+/// Fails if a call chain needs more stack or frames than the oldest kernel has.
+pub(crate) fn check_stack() -> Result<()> {
+    run(Command::new(checker()?).arg("stack").arg(object()))
+}
+
+/// Loads every program on the booted kernels of Debian 12 and 13.
+pub(crate) fn load_on_kernels() -> Result<()> {
+    let checker = checker()?;
+    for release in ["bookworm", "trixie"] {
+        let mut script = Command::new(paths::root().join("tests/vm/load.sh"));
+        run(script.arg(kernels()).arg(release).arg(&checker).arg(object()))?;
+    }
+    Ok(fs::copy(object(), kernels().join("loaded")).map(drop)?)
+}
+
+/// Whether [`load_on_kernels`] has passed with this object.
+pub(crate) fn has_loaded() -> bool {
+    fs::read(kernels().join("loaded")).is_ok_and(|loaded| fs::read(object()).is_ok_and(|object| object == loaded))
+}
+
+fn kernels() -> PathBuf {
+    paths::cache().join("kernels")
+}
+
+/// Builds `node/bpf/examples/verify.rs`, and returns its path.
+fn checker() -> Result<PathBuf> {
+    run(cargo().args(["build", "--quiet", "--locked", "--workspace", "--example", "verify"]))?;
+    Ok(paths::target().join("debug/examples/verify"))
 }
 
 /// Runs clippy on the programs. They are checked for the host's target, which needs neither the
@@ -81,13 +101,13 @@ fn llvm(name: &str) -> Command {
     Command::new(std::env::var_os("LLVM_PREFIX").map_or_else(PathBuf::new, PathBuf::from).join("bin").join(name))
 }
 
-fn objects() -> PathBuf {
-    paths::root().join("ebpf/objects")
+fn object() -> PathBuf {
+    paths::root().join("ebpf/objects/datapath")
 }
 
 fn is_current() -> Result<bool> {
     let source = source()?;
-    Ok(fs::read_to_string(objects().join("source")).is_ok_and(|held| held == source))
+    Ok(fs::read_to_string(object().with_file_name("source")).is_ok_and(|held| held == source))
 }
 
 /// Returns the digest of all sources, in `sha256sum` format.
@@ -103,14 +123,16 @@ fn source() -> Result<String> {
     Ok(format!("{:x}\n", hash.finalize()))
 }
 
-/// Compiles all programs. Returns their names and object paths.
-fn compile() -> Result<Vec<(String, PathBuf)>> {
+/// Compiles all programs. Returns the object's path.
+fn compile() -> Result<PathBuf> {
     let target_dir = paths::target().join("bpf-build");
     let mut command = toolchain()?;
     let home = std::env::var("CARGO_HOME").or_else(|_| std::env::var("HOME").map(|home| format!("{home}/.cargo")))?;
     let flags = [
         "--cfg=bpf_target_arch=\"x86_64\"",
         "-Clinker=bpf-linker",
+        // 32-bit jumps, and atomic operations that return a value.
+        "-Ctarget-cpu=v3",
         "-Clink-arg=--btf",
         // With in-order expansion, LLVM calls memset, which loops byte by byte.
         "-Clink-arg=--disable-expand-memcpy-in-order",
@@ -125,14 +147,11 @@ fn compile() -> Result<Vec<(String, PathBuf)>> {
         .env("CARGO_TARGET_DIR", &target_dir)
         .env("CARGO_ENCODED_RUSTFLAGS", flags.join(UNIT_SEPARATOR));
     run(&mut command).context("build the eBPF programs")?;
-    let built = target_dir.join(TARGET).join("release");
-    let object = |name: String| {
-        // The kernel needs only BTF, not DWARF.
-        let stripped = built.join(format!("{name}.stripped"));
-        run(llvm("llvm-strip").args(["--strip-debug", "-o"]).args([&stripped, &built.join(&name)]))?;
-        Ok((name, stripped))
-    };
-    programs()?.into_iter().map(object).collect()
+    let built = target_dir.join(TARGET).join("release/datapath");
+    // The kernel needs only BTF, not DWARF.
+    let stripped = built.with_extension("stripped");
+    run(llvm("llvm-strip").args(["--strip-debug", "-o"]).args([&stripped, &built]))?;
+    Ok(stripped)
 }
 
 /// Returns a cargo that can build for the BPF target.
@@ -159,18 +178,4 @@ fn toolchain() -> Result<Command> {
 fn has_core(rustc: &Path) -> bool {
     let sysroot = read(Command::new(rustc).args(["--print", "target-libdir", "--target", TARGET]));
     sysroot.is_ok_and(|path| Path::new(path.trim()).is_dir())
-}
-
-/// The programs: one for each `src/bin/NAME.rs`.
-fn programs() -> Result<Vec<String>> {
-    let directory: PathBuf = paths::root().join("ebpf/programs/src/bin");
-    let mut names = Vec::new();
-    for entry in fs::read_dir(&directory).with_context(|| format!("read {}", directory.display()))? {
-        let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "rs") {
-            names.extend(path.file_stem().map(|name| name.to_string_lossy().into_owned()));
-        }
-    }
-    names.sort();
-    Ok(names)
 }

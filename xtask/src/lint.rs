@@ -42,6 +42,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if shell::is_ci() {
         check("eBPF objects", &ebpf::verify);
     }
+    check("eBPF stack", &ebpf::check_stack);
+    if !ebpf::has_loaded() {
+        check("eBPF on older kernels", &ebpf::load_on_kernels);
+    }
     check("clippy", &clippy);
     check("eBPF clippy", &ebpf::clippy);
     check("rustdoc", &rustdoc);

@@ -60,7 +60,7 @@ const HOST: [(&str, &str); 9] = [
     ("unshare", "true"),
     ("grep", "true"),
     ("cat", "echo max"),
-    ("uname", "[ $1 = -s ] && echo Linux || echo 6.12.0"),
+    ("uname", "[ $1 = -s ] && echo Linux || echo 6.1.0"),
     ("df", "echo; echo disk 0 0 99000000"),
     ("dpkg-query", "false"),
     ("apt-get", "echo apt-get $* >&2; [ $2 = update ]"),

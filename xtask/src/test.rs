@@ -19,7 +19,7 @@ use crate::build::{self, Profile};
 use crate::demo::poll;
 use crate::shell::{self, cargo, say};
 use crate::steps::{self, step};
-use crate::{cluster, kubectl, paths, tools};
+use crate::{cluster, ebpf, kubectl, paths, tools};
 
 /// The oldest version that `.config/nextest.toml` accepts.
 const NEXTEST: &str = "0.9.132";
@@ -95,6 +95,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         nextest.env("NEXTEST_TEST_THREADS", threads.to_string());
     }
     nextest.args(&args.name).args(&args.rest);
+
+    if args.all && args.selects(&["skep-netns"]) {
+        step("load the eBPF programs on older kernels", ebpf::load_on_kernels)?;
+    }
 
     stop_on_signals()?;
     let lint = args.lint.then(|| start_lint(&lint_log)).transpose()?;

@@ -10,7 +10,7 @@ use skep_observe::v1;
 use super::source::Source;
 
 /// The tables and their query parameters. They contain names, labels and addresses, but no secrets.
-const NOUNS: [(&str, &[(&str, &str)]); 21] = [
+const NOUNS: [(&str, &[(&str, &str)]); 20] = [
     ("status", &[]),
     ("service", &[]),
     ("endpoint", &[]),
@@ -22,8 +22,7 @@ const NOUNS: [(&str, &[(&str, &str)]); 21] = [
     ("identity", &[]),
     ("fqdn", &[]),
     ("ct", &[]),
-    ("nat", &[]),
-    ("nat-stats", &[]),
+    ("ct-stats", &[]),
     ("affinity", &[]),
     ("maglev", &[]),
     ("map", &[]),

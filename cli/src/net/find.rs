@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use skep_observe::v1;
 
 use super::filter::is_service;
-use super::translation::end;
+use super::table::end;
 
 /// Selects by `NAMESPACE/NAME[:PORT]`, `ADDRESS[:PORT[/PROTOCOL]]`, or `node:PORT` for a node port.
 ///

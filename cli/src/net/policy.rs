@@ -27,16 +27,6 @@ pub(super) fn find_resolved(rows: Vec<v1::Resolved>, target: &str) -> Vec<v1::Re
     rows.into_iter().filter(|row| [&row.pod, &row.name, &row.address].iter().any(|text| *text == target)).collect()
 }
 
-/// Selects the connections with `ADDRESS` or `ADDRESS:PORT` at one end.
-pub(super) fn find_flows(rows: Vec<v1::Flow>, target: &str) -> Vec<v1::Flow> {
-    let ends =
-        |row: &v1::Flow| [(row.source.clone(), row.source_port), (row.destination.clone(), row.destination_port)];
-    let is = |row: &v1::Flow| {
-        ends(row).iter().any(|(address, port)| address == target || format!("{address}:{port}") == target)
-    };
-    rows.into_iter().filter(is).collect()
-}
-
 pub(super) fn rows(rows: &[v1::PolicyRow]) -> Text {
     let row = |one: &v1::PolicyRow| {
         vec![
@@ -66,21 +56,6 @@ pub(super) fn resolved(rows: &[v1::Resolved]) -> Text {
     table(&["POD", "NAME", "ADDRESS", "TTL", "MATCHES"], rows.iter().map(row))
 }
 
-pub(super) fn flows(rows: &[v1::Flow]) -> Text {
-    let row = |one: &v1::Flow| {
-        vec![
-            one.protocol.clone(),
-            format!("{}:{}", one.source, one.source_port),
-            format!("{}:{}", one.destination, one.destination_port),
-            one.state.clone(),
-            one.expires_s.to_string(),
-            if one.in_ct { "CT" } else { "CT_CACHE" }.to_owned(),
-            one.owner.to_string(),
-        ]
-    };
-    table(&["PROTOCOL", "SOURCE", "DESTINATION", "STATE", "EXPIRES", "TABLE", "OWNER"], rows.iter().map(row))
-}
-
 pub(super) fn drops(rows: &[v1::Counter]) -> Text {
     let row = |one: &v1::Counter| vec![one.name.clone(), one.packets.to_string(), one.bytes.to_string()];
     table(&["REASON", "PACKETS", "BYTES"], rows.iter().map(row))
@@ -100,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn targets_name_policies_pods_and_flows() {
+    fn targets_name_policies_and_pods() {
         let row = v1::PolicyRow {
             subject_id: 20,
             subject: "pods a{app=web}".to_owned(),
@@ -111,10 +86,6 @@ mod tests {
         let web = v1::Identity { address: "10.42.0.5".to_owned(), id: 30, ..v1::Identity::default() };
         for (target, found) in [("a/deny", 1), ("20", 1), ("10.42.0.5", 1), ("app=web", 1), ("a/den", 0), ("31", 0)] {
             assert_eq!(find_rows(vec![row.clone()], std::slice::from_ref(&web), target).len(), found, "{target}");
-        }
-        let flow = v1::Flow { destination: "10.42.0.5".to_owned(), destination_port: 80, ..v1::Flow::default() };
-        for (target, found) in [("10.42.0.5", 1), ("10.42.0.5:80", 1), ("10.42.0.5:8", 0)] {
-            assert_eq!(find_flows(vec![flow.clone()], target).len(), found, "{target}");
         }
     }
 }

@@ -184,13 +184,17 @@ impl Source {
         }
     }
 
-    pub(super) async fn flows(&mut self) -> Result<Vec<v1::Flow>> {
+    /// Deletes the tracked connections of a target, or all, and returns them.
+    pub(super) async fn delete_connections(&mut self, target: Option<String>) -> Result<Vec<v1::Connection>> {
         match self {
             Source::Daemon(client) => {
-                Ok(client.list_flows(v1::ListFlowsRequest {}).await.map_err(node_error)?.into_inner().flows)
+                let reply = client.delete_connections(v1::DeleteConnectionsRequest { target }).await;
+                Ok(reply.map_err(node_error)?.into_inner().connections)
             }
-            Source::Pins(kernel) => Ok(read::flows(kernel)?),
-            Source::Remote(node) => node.get("ct").await,
+            Source::Pins(kernel) => Ok(skep_observe::delete_connections(kernel, target.as_deref())?),
+            Source::Remote(_) => {
+                bail!("connections cannot be deleted through the API server: run this command on the node")
+            }
         }
     }
 

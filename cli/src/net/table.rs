@@ -4,8 +4,6 @@ use std::fmt::Write as _;
 
 use skep_observe::v1;
 
-use super::translation::end;
-
 /// Human-readable output.
 pub(crate) enum Text {
     /// Columns and rows. Columns that start with `+` are only shown by `-o wide`.
@@ -371,6 +369,11 @@ fn or_zero(number: u32) -> String {
 
 pub(super) fn or_dash(text: &str) -> String {
     if text.is_empty() { "-".to_owned() } else { text.to_owned() }
+}
+
+/// `ADDRESS:PORT`, with brackets around IPv6 addresses.
+pub(super) fn end(address: &str, port: u32) -> String {
+    if address.contains(':') { format!("[{address}]:{port}") } else { format!("{address}:{port}") }
 }
 
 #[cfg(test)]

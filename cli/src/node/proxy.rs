@@ -39,6 +39,8 @@ pub(super) async fn run(args: &super::Args) -> Result<()> {
         node_ips,
         links,
         xdp: args.node.xdp,
+        conntrack_max: args.node.conntrack_max,
+        conntrack_timeouts: args.node.conntrack_timeouts.unwrap_or_default(),
         cgroup: args.proxy.cgroup_root.clone(),
         netns_dir: args.proxy.netns_dir.clone(),
         healthz: Some(args.proxy.healthz_bind_address),

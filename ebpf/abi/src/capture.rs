@@ -56,7 +56,7 @@ pub enum Stage {
     After,
 }
 
-/// The programs that capture packets.
+/// The programs that run the pipeline.
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the programs' names")]

@@ -1,6 +1,6 @@
 //! Per-node datapath configuration.
 
-use crate::{EP_EGRESS, EP_INGRESS, Ip};
+use crate::{CtTimeouts, EP_EGRESS, EP_INGRESS, Ip};
 
 /// Flag of [`Config::flags`]: programs write their debug lines to `AYA_LOGS`.
 pub const CONFIG_DEBUG: u32 = 1 << 0;
@@ -49,7 +49,7 @@ pub struct Config {
     pub node_port_max: u16,
     /// First SNAT port, host order.
     pub nat_port_min: u16,
-    /// Last SNAT port, host order.
+    /// Last SNAT port, host order. While it is below the first, no new connection is translated.
     pub nat_port_max: u16,
     /// Interface index of the tunnel device; 0 if there is none.
     pub overlay: u32,
@@ -61,8 +61,10 @@ pub struct Config {
     pub node_v6: Ip,
     /// The smallest MTU in `ROUTE_MTU`; 0 if there is none. Only larger packets are looked up.
     pub route_mtu_min: u32,
-    /// Zero.
-    pub pad: u32,
+    /// Rows of `CONNTRACK`.
+    pub ct_rows: u32,
+    /// Idle timeouts of connections.
+    pub ct_timeouts: CtTimeouts,
 }
 
 impl Config {

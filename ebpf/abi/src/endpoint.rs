@@ -3,13 +3,6 @@
 /// A MAC address.
 pub type Mac = [u8; 6];
 
-/// Flag of [`Endpoint::flags`], set by programs: packets from this endpoint were translated, so
-/// packets to it may be replies that need the reverse translation.
-pub const EP_TRANSLATED: u32 = 1 << 8;
-/// Flag of [`Endpoint::flags`], set by programs: the endpoint has served clients that keep their
-/// address and port, so their direct flows to it may collide with translated ones.
-pub const EP_EXPOSED: u32 = 1 << 9;
-
 /// Value of `ENDPOINTS`, whose key is an [`crate::Ip`]. A pod with addresses of both families has
 /// two rows with the same value.
 #[repr(C)]
@@ -19,15 +12,26 @@ pub struct Endpoint {
     pub ifindex: u32,
     /// Endpoint id, a key of `NAMES`.
     pub id: u32,
-    /// MAC address of the host side.
-    pub host_mac: Mac,
     /// MAC address of the pod side.
     pub pod_mac: Mac,
-    /// [`crate::EP_INGRESS`], [`crate::EP_EGRESS`], [`EP_TRANSLATED`], [`EP_EXPOSED`].
+    /// MAC address of the host side.
+    pub host_mac: Mac,
+    /// [`crate::EP_INGRESS`] and [`crate::EP_EGRESS`].
     pub flags: u32,
     /// Id of the pod's network namespace in the node's (`ip netns list-id`), plus 1; 0 if it is
     /// unknown.
     pub netns: u32,
+    /// A hash of the name of the pod's Kubernetes namespace, for its share of `CONNTRACK`.
+    pub namespace: u32,
+}
+
+impl Endpoint {
+    /// Both MAC addresses, as the first words of a frame to the pod.
+    #[inline(always)]
+    pub const fn macs(&self) -> &[u32; 3] {
+        // SAFETY: the two fields are adjacent, and follow whole words.
+        unsafe { &*core::ptr::from_ref(self).byte_add(core::mem::offset_of!(Self, pod_mac)).cast() }
+    }
 }
 
 /// Value of `POD_NETNS`, whose key is the cookie of an endpoint's network namespace.

@@ -21,7 +21,8 @@ pub const REASON_RESET: u32 = 1_001;
 /// Reason of [`FlowEvent::reason`]: the destination's TCP did not answer. The client gave up, or
 /// got an ICMP error.
 pub const REASON_UNANSWERED: u32 = 1_002;
-/// Reason of [`FlowEvent::reason`]: the flow was evicted, and its backend cannot be determined.
+/// Reason of [`FlowEvent::reason`]: the connection is not tracked, and its backend cannot be
+/// determined.
 pub const REASON_UNKNOWN_BACKEND: u32 = 1_003;
 /// Reason of [`FlowEvent::reason`]: the policies of both ends allow the connection.
 pub const REASON_ALLOWED: u32 = 1_004;

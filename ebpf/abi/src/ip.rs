@@ -19,7 +19,8 @@ pub struct Ip(pub [u8; 16]);
 impl PartialEq for Ip {
     #[inline(always)]
     fn eq(&self, other: &Self) -> bool {
-        self.words() == other.words()
+        let ([a, b, c, d], [e, f, g, h]) = (self.words(), other.words());
+        (a ^ e) | (b ^ f) | (c ^ g) | (d ^ h) == 0
     }
 }
 
@@ -66,7 +67,7 @@ impl Ip {
     /// Whether it is in 127.0.0.0/8, or is `::1`.
     #[inline(always)]
     pub fn is_loopback(&self) -> bool {
-        if self.is_v4() { self.0[12] == 127 } else { self.words() == [0, 0, 0, 1_u32.to_be()] }
+        if self.is_v4() { self.0[12] == 127 } else { *self == Self::from_words([0, 0, 0, 1_u32.to_be()]) }
     }
 
     /// From the words that the kernel passes (`user_ip6`), whose bytes are in network order.
@@ -93,7 +94,7 @@ impl Ip {
     /// Whether the address is [`Ip::NONE`].
     #[inline(always)]
     pub fn is_none(&self) -> bool {
-        self.words() == [0; 4]
+        *self == Self::NONE
     }
 
     /// The words that the kernel's helpers take, whose bytes are in network order.

@@ -11,20 +11,20 @@ mod announce;
 mod balance;
 mod capture;
 mod config;
+mod conntrack;
 mod domain;
 mod endpoint;
 mod event;
-mod flow;
 mod ip;
 mod ipcache;
 mod map;
 mod metric;
 mod name;
-mod nat;
 mod net;
 mod origin;
 mod policy;
 mod route;
+mod sealed;
 mod service;
 mod stats;
 
@@ -36,39 +36,39 @@ pub use config::{
     CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_FOLLOWED, CONFIG_FOREIGN, CONFIG_MASQUERADE,
     CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, CONFIG_WATCHED, Config, Link, NODE_OWN, NODE_POD,
 };
+pub use conntrack::{
+    CT_ALLOWED, CT_BY_SERVER, CT_CHAINED, CT_CHARGED, CT_COUNTED, CT_COUNTERS, CT_DENIED, CT_ENDED, CT_ONE_WAY,
+    CT_REPLY, CT_SNAT, CT_SWEEP_ROWS, CT_TICK_BITS, CtCounts, CtEntry, CtImport, CtKind, CtRow, CtState, CtStatus,
+    CtSweep, CtTimeouts, FragmentKey, FragmentPorts, Tuple, ZONE_NODE,
+};
 pub use domain::{RESOLVED_PATTERNS_MAX, Resolved, ResolvedKey};
-pub use endpoint::{EP_EXPOSED, EP_TRANSLATED, Endpoint, Mac, PodNetns};
+pub use endpoint::{Endpoint, Mac, PodNetns};
 pub use event::{
     FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowWatch, REASON_ALLOWED,
     REASON_RESET, REASON_UNANSWERED, REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, RECENT_GAP_ROW,
     RECENT_PER_MINUTE_MAX, Recent, RecentKey, WATCHED_SERVICES_MAX, WATCHES_MAX, reason_name,
 };
-pub use flow::{
-    CT_DENIED, CT_FIN_HIGH, CT_FIN_LOW, CT_ORIGIN_LOW, CT_PRESENT, CT_RESET, CT_SEEN_REPLY, CT_SHARE_MAX, CT_WAYS, Ct,
-    CtBucket, CtKey,
-};
 pub use ip::Ip;
 pub use ipcache::{OVERLAY_VNI, PrefixKey, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL, Remote, TUNNEL_MAC, TUNNEL_PORT};
 pub use map::{
-    ABI_VERSION, AFFINITY, ANNOUNCED, ATTEMPTS, BACKENDS, BLOCKS, CAPTURE, CAPTURE_FILTER, CONFIG, CONNECTIONS, CT,
-    CT_CACHE, CT_SHARE, DOMAINS, EGRESS, ENDPOINTS, F_MMAPABLE, F_NO_PREALLOC, FLOW_EVENTS, FRAGMENTS, GENERATIONS,
-    IDENTITIES, IPCACHE, LINKS, LOGS, MAGLEV, MAPS, METRICS, MapKind, MapSpec, NAMES, NAT, NODE_ADDRS, PACKETS,
-    POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, RECENT, RECENT_RATES, RESOLVED, ROUTE_MTU,
-    SOCK_ORIGIN, SOURCES, SUSPECTS, SVC, SVC_STATS, TURNS, UDP_ORIGIN, WATCHES, size,
+    ABI_VERSION, AFFINITY, ANNOUNCED, ATTEMPTS, BACKENDS, BLOCKS, CAPTURE, CAPTURE_FILTER, CONFIG, CONNECTIONS,
+    CONNTRACK, CT_COUNTS, CT_INDEX, DOMAINS, EGRESS, ENDPOINTS, F_MMAPABLE, F_NO_PREALLOC, FLOW_EVENTS, FRAGMENTS,
+    IDENTITIES, IPCACHE, LINKS, LOGS, MAGLEV, MAPS, METRICS, MapKind, MapSpec, NAMES, NODE_ADDRS, PACKETS, POD_NETNS,
+    POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, RECENT, RECENT_RATES, RESOLVED, ROUTE_MTU, SOCK_ORIGIN, SOURCES,
+    SUSPECTS, SVC, SVC_STATS, TURNS, UDP_ORIGIN, WATCHES, WRITES, size,
 };
 pub use metric::{Counter, Metric};
 pub use name::{NAME_ENDPOINT, NAME_LEN_MAX, NAME_NODE, NAME_POLICY, NAME_SERVICE, Name, NameKey};
-pub use nat::{NAT_ENDED, NAT_FORWARD, NAT_REVERSE, NatFlow, NatKey};
 pub use net::{Be16, Ip4, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP};
 pub use origin::{Origin, PARKING_PORT, SOCK_COUNTED, SockOrigin, UdpOriginKey};
 pub use policy::{
     ACTION_ACCEPT, ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCK_OF_NAMESPACES, BlockKey,
-    BlockPrefix, EP_EGRESS, EP_INGRESS, FRAGMENT_ARRIVED, FRAGMENT_POLICY, FRAGMENT_TRANSLATED, FragmentKey,
-    FragmentPorts, PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS, POLICY_BITS_PEER, POLICY_BITS_PROTO,
-    POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyEpoch, PolicyKey, PolicyPrefix, PolicyRow, PolicyRule, SUBJECT_NODE,
-    TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT, TIER_NETWORK_POLICY, Versioned,
+    BlockPrefix, EP_EGRESS, EP_INGRESS, PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS, POLICY_BITS_PEER,
+    POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyEpoch, PolicyKey, PolicyPrefix, PolicyRow,
+    PolicyRule, SUBJECT_NODE, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT, TIER_NETWORK_POLICY, Versioned,
 };
 pub use route::{RouteKey, RoutePrefix};
+pub use sealed::Sealed;
 pub use service::{
     BACKEND_REFUSED, BACKEND_TERMINATING, BACKEND_UNANSWERED, BACKEND_UNREACHABLE, Backend, MaglevRow, SCOPE_EXTERNAL,
     SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, SVC_EXTERNAL, SVC_LEAST_CONNECTIONS, SVC_MAGLEV, SVC_NODE_PORT,
@@ -114,16 +114,14 @@ layout! {
     Attempt = 8,
     Source = 20,
     SourcePrefix = 24,
-    Endpoint = 28,
+    Endpoint = 32,
     PodNetns = 8,
     PrefixKey = 20,
     Remote = 24,
-    NatKey = 40,
-    NatFlow = 64,
     SockOrigin = 44,
     UdpOriginKey = 32,
     Origin = 24,
-    Config = 72,
+    Config = 200,
     Link = 48,
     RouteKey = 40,
     RoutePrefix = 44,
@@ -139,9 +137,12 @@ layout! {
     ResolvedKey = 20,
     Resolved = 308,
     PolicyEpoch = 8,
-    CtKey = 40,
-    Ct = 16,
-    CtBucket = 256,
-    FragmentKey = 40,
-    FragmentPorts = 4,
+    Tuple = 40,
+    CtEntry = 56,
+    CtRow = 64,
+    CtCounts = 65_544,
+    CtSweep = 20,
+    CtImport = 120,
+    FragmentKey = 36,
+    FragmentPorts = 8,
 }

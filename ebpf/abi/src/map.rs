@@ -1,17 +1,17 @@
 //! The maps: names, types, layouts, flags and default sizes.
 
 use crate::{
-    Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockPrefix, CT_WAYS, Capture,
-    Config, Counter, Ct, CtBucket, CtKey, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow,
-    Metric, Name, NameKey, NatFlow, NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey,
-    Recent, RecentKey, Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, ServiceStats, SockOrigin, SourcePrefix,
-    Svc, SvcKey, UdpOriginKey, Versioned, WATCHES_MAX,
+    Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockPrefix, Capture, Config,
+    Counter, CtCounts, CtEntry, CtRow, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow,
+    Metric, Name, NameKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Recent, RecentKey,
+    Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, Sealed, ServiceStats, SockOrigin, SourcePrefix, Svc, SvcKey,
+    Tuple, UdpOriginKey, Versioned, WATCHES_MAX,
 };
 
 /// Incremented when a map's layout or meaning changes. The daemon then repopulates its own maps
 /// (ADR 166) and copies those that programs write. Their values may only grow at the end, where 0
 /// must mean the previous behaviour. A map with a new meaning needs a new name.
-pub const ABI_VERSION: u32 = 14;
+pub const ABI_VERSION: u32 = 15;
 
 /// `BPF_F_NO_PREALLOC`.
 pub const F_NO_PREALLOC: u32 = 1;
@@ -20,14 +20,12 @@ pub const F_MMAPABLE: u32 = 1 << 10;
 
 /// Default sizes, in entries.
 pub mod size {
-    use super::CT_WAYS;
-
     /// `SVC`.
-    pub const SVC: usize = 65_536;
+    pub const SVC: usize = 32_768;
     /// `BACKENDS`.
-    pub const BACKENDS: usize = 262_144;
-    /// `MAGLEV`, four slots each: enough for some 250 Services of 25 backends.
-    pub const MAGLEV: usize = 262_144;
+    pub const BACKENDS: usize = 32_768;
+    /// `MAGLEV`, four slots each: enough for some 60 Services of 25 backends.
+    pub const MAGLEV: usize = 65_536;
     /// `CONNECTIONS`: backends that are chosen by their connections, and have clients on this node.
     pub const CONNECTIONS: usize = 16_384;
     /// `TURNS`: services with round robin that have clients on this node.
@@ -37,15 +35,13 @@ pub mod size {
     /// `SUSPECTS`, in bytes: one page of the largest size.
     pub const SUSPECTS: usize = 1 << 16;
     /// `UDP_ORIGIN`.
-    pub const UDP_ORIGIN: usize = 65_536;
+    pub const UDP_ORIGIN: usize = 16_384;
     /// `AFFINITY`.
-    pub const AFFINITY: usize = 65_536;
+    pub const AFFINITY: usize = 32_768;
     /// `ENDPOINTS` and `POD_NETNS`.
     pub const ENDPOINTS: usize = 4_096;
     /// `IPCACHE`: three rows for each node and family, and the CIDRs that an operator lists.
     pub const IPCACHE: usize = 65_536;
-    /// `NAT`, both directions counted.
-    pub const NAT: usize = 196_608;
     /// `SOURCES`.
     pub const SOURCES: usize = 65_536;
     /// `NODE_ADDRS`: the node's addresses, and those of local pods managed by another CNI.
@@ -59,9 +55,9 @@ pub mod size {
     /// `EGRESS`.
     pub const EGRESS: usize = 65_536;
     /// `NAMES`.
-    pub const NAMES: usize = 131_072;
+    pub const NAMES: usize = 32_768;
     /// `IDENTITIES`.
-    pub const IDENTITIES: usize = 262_144;
+    pub const IDENTITIES: usize = 32_768;
     /// `BLOCKS`.
     pub const BLOCKS: usize = 65_536;
     /// `POLICY`.
@@ -70,12 +66,10 @@ pub mod size {
     pub const DOMAINS: usize = 32_768;
     /// `RESOLVED`.
     pub const RESOLVED: usize = 131_072;
-    /// `CT`.
-    pub const CT: usize = 262_144;
-    /// `CT_CACHE`, in buckets.
-    pub const CT_CACHE: usize = 65_536 / CT_WAYS;
-    /// `CT_SHARE`: more than there are ids in `ENDPOINTS`.
-    pub const CT_SHARE: usize = 8_192;
+    /// `CONNTRACK`. One owner may use six sevenths, which is over 200,000 connections.
+    pub const CONNTRACK: usize = 245_760;
+    /// `CT_INDEX`.
+    pub const CT_INDEX: usize = 2 * CONNTRACK;
     /// `FRAGMENTS`.
     pub const FRAGMENTS: usize = 8_192;
     /// `SVC_STATS`: services that have clients on this node.
@@ -88,9 +82,6 @@ pub mod size {
     pub const RECENT: usize = 16_384;
     /// `RECENT_RATES`.
     pub const RECENT_RATES: usize = 4_096;
-    /// `GENERATIONS`: one row for the tables, and the others for flows. They should stay in a CPU's
-    /// cache.
-    pub const GENERATIONS: usize = 1 + 1_024;
     /// `CAPTURE_FILTER`.
     pub const CAPTURE_FILTER: usize = 4_096;
     /// `PACKETS`, in bytes: some 650 packets of 1,500 bytes.
@@ -150,6 +141,8 @@ pub struct MapSpec {
     pub flags: u32,
     /// Default number of entries; bytes of a ring buffer.
     pub entries: u32,
+    /// Whether values are [`Sealed`]. Their size includes the seal.
+    pub is_sealed: bool,
 }
 
 const fn map<K, V>(name: &'static str, kind: MapKind, flags: u32, entries: usize) -> MapSpec {
@@ -160,11 +153,17 @@ const fn map<K, V>(name: &'static str, kind: MapKind, flags: u32, entries: usize
         value_size: size_of::<V>() as u32,
         flags,
         entries: entries as u32,
+        is_sealed: false,
     }
 }
 
+const fn sealed<K, V>(name: &'static str, kind: MapKind, flags: u32, entries: usize) -> MapSpec {
+    assert!(align_of::<K>() >= 4 && align_of::<V>() >= 4);
+    MapSpec { is_sealed: true, ..map::<K, Sealed<V>>(name, kind, flags, entries) }
+}
+
 /// Services, by address and port.
-pub const SVC: MapSpec = map::<SvcKey, Svc>("SVC", MapKind::Hash, 0, size::SVC);
+pub const SVC: MapSpec = sealed::<SvcKey, Svc>("SVC", MapKind::Hash, F_NO_PREALLOC, size::SVC);
 /// Backends. A service has a range of rows.
 pub const BACKENDS: MapSpec = map::<u32, Backend>("BACKENDS", MapKind::Array, F_MMAPABLE, size::BACKENDS);
 /// Maglev tables, and the turns of weighted backends. A service has a range of rows.
@@ -182,31 +181,29 @@ pub const SOURCES: MapSpec = map::<SourcePrefix, u32>("SOURCES", MapKind::LpmTri
 /// The latest translation of a socket.
 pub const SOCK_ORIGIN: MapSpec = map::<i32, SockOrigin>("SOCK_ORIGIN", MapKind::SkStorage, F_NO_PREALLOC, 0);
 /// Earlier translations of UDP sockets.
-pub const UDP_ORIGIN: MapSpec = map::<UdpOriginKey, Origin>("UDP_ORIGIN", MapKind::LruHash, 0, size::UDP_ORIGIN);
+pub const UDP_ORIGIN: MapSpec = sealed::<UdpOriginKey, Origin>("UDP_ORIGIN", MapKind::LruHash, 0, size::UDP_ORIGIN);
 /// Backends by client, for services with session affinity.
-pub const AFFINITY: MapSpec = map::<AffinityKey, Affinity>("AFFINITY", MapKind::LruHash, 0, size::AFFINITY);
+pub const AFFINITY: MapSpec = sealed::<AffinityKey, Affinity>("AFFINITY", MapKind::LruHash, 0, size::AFFINITY);
 /// Endpoints of this node.
-pub const ENDPOINTS: MapSpec = map::<Ip, Endpoint>("ENDPOINTS", MapKind::Hash, 0, size::ENDPOINTS);
+pub const ENDPOINTS: MapSpec = sealed::<Ip, Endpoint>("ENDPOINTS", MapKind::Hash, F_NO_PREALLOC, size::ENDPOINTS);
 /// Network namespaces of the endpoints, for the socket hooks.
-pub const POD_NETNS: MapSpec = map::<u64, PodNetns>("POD_NETNS", MapKind::Hash, 0, size::ENDPOINTS);
+pub const POD_NETNS: MapSpec = sealed::<u64, PodNetns>("POD_NETNS", MapKind::Hash, F_NO_PREALLOC, size::ENDPOINTS);
 /// Cluster prefixes: the node that owns each, and how to reach it.
 pub const IPCACHE: MapSpec = map::<PrefixKey, Remote>("IPCACHE", MapKind::LpmTrie, F_NO_PREALLOC, size::IPCACHE);
-/// Translated flows.
-pub const NAT: MapSpec = map::<NatKey, NatFlow>("NAT", MapKind::LruHash, 0, size::NAT);
 /// The node's own addresses, which serve node ports.
-pub const NODE_ADDRS: MapSpec = map::<Ip, u32>("NODE_ADDRS", MapKind::Hash, 0, size::NODE_ADDRS);
+pub const NODE_ADDRS: MapSpec = sealed::<Ip, u32>("NODE_ADDRS", MapKind::Hash, F_NO_PREALLOC, size::NODE_ADDRS);
 /// The node's external interfaces.
-pub const LINKS: MapSpec = map::<u32, Link>("LINKS", MapKind::Hash, 0, size::LINKS);
+pub const LINKS: MapSpec = sealed::<u32, Link>("LINKS", MapKind::Hash, 0, size::LINKS);
 /// IPv6 routes that have an MTU, and the more specific ones that override them.
 pub const ROUTE_MTU: MapSpec = map::<RoutePrefix, u32>("ROUTE_MTU", MapKind::LpmTrie, F_NO_PREALLOC, size::ROUTE_MTU);
 /// Addresses for which the node answers ARP and neighbour discovery.
 pub const ANNOUNCED: MapSpec =
-    map::<AnnouncedKey, Announced>("ANNOUNCED", MapKind::Hash, F_NO_PREALLOC, size::ANNOUNCED);
+    sealed::<AnnouncedKey, Announced>("ANNOUNCED", MapKind::Hash, F_NO_PREALLOC, size::ANNOUNCED);
 /// Pods that leave the cluster with an egress address.
-pub const EGRESS: MapSpec = map::<Ip, Egress>("EGRESS", MapKind::Hash, F_NO_PREALLOC, size::EGRESS);
+pub const EGRESS: MapSpec = sealed::<Ip, Egress>("EGRESS", MapKind::Hash, F_NO_PREALLOC, size::EGRESS);
 /// Pods of the cluster, with their identities.
 pub const IDENTITIES: MapSpec =
-    map::<Ip, Versioned<Peer>>("IDENTITIES", MapKind::Hash, F_NO_PREALLOC, size::IDENTITIES);
+    sealed::<Ip, Versioned<Peer>>("IDENTITIES", MapKind::Hash, F_NO_PREALLOC, size::IDENTITIES);
 /// CIDRs that are peers in policies.
 pub const BLOCKS: MapSpec = map::<BlockPrefix, Versioned<u32>>("BLOCKS", MapKind::LpmTrie, F_NO_PREALLOC, size::BLOCKS);
 /// Rules of policies, by identities and ports.
@@ -221,15 +218,17 @@ pub const DOMAINS: MapSpec = map::<Name, u32>("DOMAINS", MapKind::Hash, F_NO_PRE
 pub const RESOLVED: MapSpec = map::<ResolvedKey, Resolved>("RESOLVED", MapKind::Hash, F_NO_PREALLOC, size::RESOLVED);
 /// Generation of the policy.
 pub const POLICY_STATE: MapSpec = map::<u32, PolicyEpoch>("POLICY_STATE", MapKind::Array, 0, 1);
-/// Established flows of policy-enforced endpoints that were evicted from `CT_CACHE`. Nothing is
-/// evicted from here.
-pub const CT: MapSpec = map::<CtKey, Ct>("CT", MapKind::Hash, F_NO_PREALLOC, size::CT);
-/// Flows of policy-enforced endpoints. A new flow replaces the one that has been idle longest.
-pub const CT_CACHE: MapSpec = map::<u32, CtBucket>("CT_CACHE", MapKind::Array, 0, size::CT_CACHE);
-/// Number of entries in `CT` by the endpoint that opened them.
-pub const CT_SHARE: MapSpec = map::<u32, u32>("CT_SHARE", MapKind::Array, 0, size::CT_SHARE);
+/// Tracked connections.
+pub const CONNTRACK: MapSpec = map::<u32, CtRow>("CONNTRACK", MapKind::Array, F_MMAPABLE, size::CONNTRACK);
+/// Their two directions, by tuple.
+pub const CT_INDEX: MapSpec = sealed::<Tuple, CtEntry>("CT_INDEX", MapKind::Hash, F_NO_PREALLOC, size::CT_INDEX);
+/// Their numbers.
+pub const CT_COUNTS: MapSpec = map::<u32, CtCounts>("CT_COUNTS", MapKind::Array, F_MMAPABLE, 1);
+/// The daemon's writes to sealed maps: those begun in the high half, those in progress in the low
+/// half. A lookup may miss a key that is being replaced, and is then repeated.
+pub const WRITES: MapSpec = map::<u32, u64>("WRITES", MapKind::Array, F_MMAPABLE, 1);
 /// Ports of fragmented datagrams, for their later fragments.
-pub const FRAGMENTS: MapSpec = map::<FragmentKey, FragmentPorts>("FRAGMENTS", MapKind::LruHash, 0, size::FRAGMENTS);
+pub const FRAGMENTS: MapSpec = sealed::<FragmentKey, FragmentPorts>("FRAGMENTS", MapKind::LruHash, 0, size::FRAGMENTS);
 /// Datapath configuration.
 pub const CONFIG: MapSpec = map::<u32, Config>("CONFIG", MapKind::Array, 0, 1);
 /// Counters.
@@ -249,9 +248,6 @@ pub const RECENT: MapSpec = map::<RecentKey, Recent>("RECENT", MapKind::LruHash,
 /// New entries of `RECENT`, by the hash of their sender: a minute in the high half, and their
 /// number in the low half.
 pub const RECENT_RATES: MapSpec = map::<u32, u32>("RECENT_RATES", MapKind::Array, 0, size::RECENT_RATES);
-/// Numbers whose change ends entries of the programs' flow caches. Row 0 ends all of them, and is
-/// raised after each change of a table. Programs raise the others, by the hash of a flow.
-pub const GENERATIONS: MapSpec = map::<u32, u64>("GENERATIONS", MapKind::Array, F_MMAPABLE, size::GENERATIONS);
 /// The settings of the active capture.
 pub const CAPTURE: MapSpec = map::<u32, Capture>("CAPTURE", MapKind::Array, F_MMAPABLE, 1);
 /// The addresses and ports to capture, as a set. Port 0 is any, and the other fields are those of
@@ -266,7 +262,7 @@ pub const NAMES: MapSpec = map::<NameKey, Name>("NAMES", MapKind::Hash, F_NO_PRE
 pub const LOGS: MapSpec = map::<(), ()>("AYA_LOGS", MapKind::RingBuf, 0, 1 << 17);
 
 /// Every map of a node.
-pub const MAPS: [MapSpec; 45] = [
+pub const MAPS: [MapSpec; 44] = [
     SVC,
     BACKENDS,
     MAGLEV,
@@ -281,7 +277,6 @@ pub const MAPS: [MapSpec; 45] = [
     ENDPOINTS,
     POD_NETNS,
     IPCACHE,
-    NAT,
     NODE_ADDRS,
     LINKS,
     ROUTE_MTU,
@@ -298,9 +293,10 @@ pub const MAPS: [MapSpec; 45] = [
     POLICY_STATE,
     DOMAINS,
     RESOLVED,
-    CT,
-    CT_CACHE,
-    CT_SHARE,
+    CONNTRACK,
+    CT_INDEX,
+    CT_COUNTS,
+    WRITES,
     FRAGMENTS,
     SVC_STATS,
     POLICY_HITS,
@@ -308,7 +304,6 @@ pub const MAPS: [MapSpec; 45] = [
     FLOW_EVENTS,
     RECENT,
     RECENT_RATES,
-    GENERATIONS,
     CAPTURE,
     CAPTURE_FILTER,
     PACKETS,

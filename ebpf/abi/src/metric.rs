@@ -10,7 +10,7 @@ pub enum Metric {
     DropBackendRace = 2,
     /// A packet's headers could not be read or written.
     DropMalformed = 3,
-    /// A map was full, so the flow could not be added.
+    /// A new connection was refused, because the connection table or its sender's share is full.
     DropTableFull = 4,
     /// A pod sent a packet with a spoofed source IP or MAC address.
     DropSpoofed = 5,
@@ -96,6 +96,10 @@ pub enum Metric {
     PolicyAudited = 84,
     /// A flow was left out of the flow history, because its sender has too many different ones.
     FlowNotKept = 85,
+    /// A connection that was not established yet was evicted for a new one.
+    CtEvicted = 86,
+    /// A map's value changed while a program read it, and was read again.
+    MapReread = 87,
 }
 
 impl Metric {
@@ -103,7 +107,7 @@ impl Metric {
     pub const ROWS: u32 = 128;
 
     /// Every metric, by number.
-    pub const ALL: [Self; 45] = [
+    pub const ALL: [Self; 47] = [
         Self::DropNoBackend,
         Self::DropBackendRace,
         Self::DropMalformed,
@@ -149,6 +153,8 @@ impl Metric {
         Self::FragmentHeld,
         Self::PolicyAudited,
         Self::FlowNotKept,
+        Self::CtEvicted,
+        Self::MapReread,
     ];
 
     /// The name in tables and metrics.
@@ -199,6 +205,8 @@ impl Metric {
             Self::FragmentHeld => "fragment_held",
             Self::PolicyAudited => "policy_audited",
             Self::FlowNotKept => "flow_not_kept",
+            Self::CtEvicted => "ct_evicted",
+            Self::MapReread => "map_reread",
         }
     }
 

@@ -210,43 +210,6 @@ pub struct PolicyEpoch {
     /// Incremented by every change that may deny allowed traffic. Flows from another generation are
     /// re-evaluated.
     pub generation: u32,
-    /// Random hash seed of `CT_CACHE`, so that an attacker cannot choose which flows share a
-    /// bucket.
+    /// Random hash seed, so that no tenant can choose with whom it shares a counter.
     pub seed: u32,
-}
-
-/// Value of [`FragmentKey::by`]: for policy, which sees the packet before translation.
-pub const FRAGMENT_POLICY: u8 = 0;
-/// Value of [`FragmentKey::by`]: for translation, where an echo has one port only.
-pub const FRAGMENT_TRANSLATED: u8 = 1;
-/// Value of [`FragmentKey::by`]: the first fragment has arrived from another host. No ports are
-/// stored.
-pub const FRAGMENT_ARRIVED: u8 = 2;
-
-/// Key of `FRAGMENTS`: fields that all fragments of a datagram have.
-#[repr(C)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct FragmentKey {
-    /// Source address.
-    pub src: Ip,
-    /// Destination address.
-    pub dst: Ip,
-    /// Identification, in the packet's own order.
-    pub id: u32,
-    /// IANA protocol number.
-    pub proto: u8,
-    /// `FRAGMENT_*`: which program part the ports are for.
-    pub by: u8,
-    /// Zero.
-    pub pad: [u8; 2],
-}
-
-/// Value of `FRAGMENTS`: ports, which only the first fragment has.
-#[repr(C)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FragmentPorts {
-    /// Source port.
-    pub src: Be16,
-    /// Destination port.
-    pub dst: Be16,
 }

@@ -2,16 +2,9 @@
 
 use skep_abi::{Affinity, AffinityKey, Ip, PROTO_UDP, Svc, SvcKey};
 
-use crate::backend::{Choice, Previous, Selected, Selection, Tables, listed, pick_near, usable};
+use crate::backend::{Previous, Selected, Selection, Tables, listed, pick_near, usable};
 
 const NS_PER_S: u64 = 1_000_000_000;
-
-/// Like [`crate::choose`], but a client keeps the backend that it had within the affinity's
-/// timeout.
-#[inline(always)]
-pub fn choose_affine<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, client: Ip) -> Choice {
-    choose_for(tables, key, frontend, client, Previous::default())
-}
 
 /// Whether selection is deterministic for this client, so that a connection without an entry gets
 /// the same backend again: there is only one backend, or Maglev or session affinity decides.
@@ -23,14 +16,8 @@ pub fn is_certain<T: Tables>(tables: &T, frontend: &Svc, client: &Ip) -> bool {
         || (frontend.affinity_timeout_s != 0 && tables.affinity(&held).is_some())
 }
 
-/// Chooses the flow's previous backend, or else by the client's affinity.
-#[inline(always)]
-pub fn choose_for<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, client: Ip, last: Previous) -> Choice {
-    let mut picked = Selected { frontend, ..Selected::default() };
-    pick(tables, key, &mut picked, &client, last).with(picked)
-}
-
-/// As [`choose_for`], in place: `picked` has the service.
+/// Chooses a backend of the service in `picked`: the flow's previous one, or else by the client's
+/// affinity, or else by the service's algorithm.
 #[inline(always)]
 pub fn pick<T: Tables>(tables: &T, key: &SvcKey, picked: &mut Selected, client: &Ip, mut last: Previous) -> Selection {
     // A UDP flow may be a connection, as with QUIC, and stays with a terminating backend. With

@@ -1,19 +1,28 @@
 //! Backend selection.
+//!
+//! Each algorithm gives a position: a random one, the next one, or that of a hash. It is the index
+//! of a backend, or a slot of the service's table, in which backends appear as often as their
+//! weights say.
 
 use skep_abi::{
     Affinity, AffinityKey, Backend, BackendKey, Be16, Ip, MaglevRow, SCOPE_EXTERNAL, SCOPE_INTERNAL,
-    SVC_LEAST_CONNECTIONS, SVC_TWO_SCOPES, Svc, SvcKey,
+    SVC_LEAST_CONNECTIONS, SVC_ROUND_ROBIN, SVC_TWO_SCOPES, Svc, SvcKey,
 };
 
-use crate::balance::{is_uniform, less_loaded, place, scale};
+use crate::maglev::scale;
 
 /// Maximum selection attempts when rows are reused concurrently.
 const ATTEMPTS: u32 = 3;
 
 /// The tables that backend selection reads.
 pub trait Tables {
-    /// A service by its key.
-    fn service(&self, key: &SvcKey) -> Option<Svc>;
+    /// Copies a frontend. `false` if there is none; `into` may then hold anything.
+    fn service(&self, key: &SvcKey, into: &mut Svc) -> bool;
+    /// Whether a frontend exists.
+    #[inline(always)]
+    fn has_service(&self, key: &SvcKey) -> bool {
+        self.service(key, &mut Svc::default())
+    }
     /// A row of the backend table.
     fn backend(&self, row: u32) -> Option<Backend>;
     /// The row of a backend, searched in rows `base .. base + count`.
@@ -76,44 +85,18 @@ pub trait Tables {
     }
 }
 
-/// Result of a lookup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Choice {
-    /// No service has this address and port.
-    NotService,
-    /// The service has no backend: reject.
-    NoBackend(Svc),
-    /// Every attempt raced with an update: reject, the client may retry.
-    Raced(Svc),
-    /// The backend.
-    Backend(Selected),
-}
-
 /// Result of [`select`].
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Selection {
     /// A backend was chosen.
     Backend,
-    /// As [`Choice::NotService`].
+    /// The service was deleted meanwhile.
     NotService,
-    /// As [`Choice::NoBackend`].
+    /// The service has no backend.
     NoBackend,
-    /// As [`Choice::Raced`].
+    /// Every attempt raced with an update.
     Raced,
-}
-
-impl Selection {
-    /// The choice, with the service and backend that it is about.
-    #[inline(always)]
-    pub(crate) const fn with(self, picked: Selected) -> Choice {
-        match self {
-            Self::Backend => Choice::Backend(picked),
-            Self::NotService => Choice::NotService,
-            Self::NoBackend => Choice::NoBackend(picked.frontend),
-            Self::Raced => Choice::Raced(picked.frontend),
-        }
-    }
 }
 
 /// A chosen backend.
@@ -127,66 +110,41 @@ pub struct Selected {
     pub backend: Backend,
 }
 
-/// The service at an address and port: by the service's own address, or by a node port.
-#[inline(always)]
-pub fn lookup<T: Tables>(tables: &T, addr: Ip, port: Be16, proto: u8) -> Option<(SvcKey, Svc)> {
-    let (mut key, mut frontend) = (SvcKey { addr, port, proto, scope: SCOPE_EXTERNAL }, Svc::default());
-    find(tables, &mut key, &mut frontend).then_some((key, frontend))
-}
-
-/// As [`lookup`], in place. `key` has the destination, and [`SCOPE_EXTERNAL`].
+/// Finds a service by its own address or by a node port. `key` has the destination and
+/// [`SCOPE_EXTERNAL`], and becomes the key of the frontend.
 #[inline(always)]
 pub fn find<T: Tables>(tables: &T, key: &mut SvcKey, frontend: &mut Svc) -> bool {
     // Each network namespace has its own loopback, and only the node's serves node ports.
     if key.addr.is_loopback() && !tables.is_node_address(&key.addr) {
         return false;
     }
-    if let Some(found) = tables.service(key) {
-        *frontend = found;
-    } else {
+    if !tables.service(key, frontend) {
         let (min, max) = tables.node_ports();
         if key.port.get() < min || key.port.get() > max || !tables.is_node_address(&key.addr) {
             return false;
         }
         key.addr = key.addr.any();
-        let Some(found) = tables.service(key) else { return false };
-        *frontend = found;
+        if !tables.service(key, frontend) {
+            return false;
+        }
     }
-    if frontend.flags & SVC_TWO_SCOPES != 0 && tables.is_inside() {
-        find_internal(tables, key, frontend);
-    }
-    true
+    frontend.flags & SVC_TWO_SCOPES == 0 || !tables.is_inside() || find_internal(tables, key, frontend)
 }
 
 /// Replaces a frontend that [`find`] has found by the one for clients inside the cluster.
 #[inline(always)]
-pub fn find_internal<T: Tables>(tables: &T, key: &mut SvcKey, frontend: &mut Svc) {
-    key.scope = SCOPE_INTERNAL;
-    match tables.service(key) {
-        Some(found) => *frontend = found,
-        // While both entries are being written, only one may exist.
-        None => key.scope = SCOPE_EXTERNAL,
-    }
+pub fn find_internal<T: Tables>(tables: &T, key: &mut SvcKey, frontend: &mut Svc) -> bool {
+    // While both entries are being written, only one may exist.
+    [SCOPE_INTERNAL, SCOPE_EXTERNAL].into_iter().any(|scope| {
+        key.scope = scope;
+        tables.service(key, frontend)
+    })
 }
 
 /// Whether the address is a service IP. Packets to its unknown ports are rejected.
 #[inline(always)]
 pub fn is_service_address<T: Tables>(tables: &T, addr: Ip) -> bool {
-    tables.service(&SvcKey::address(addr)).is_some()
-}
-
-/// Chooses one of the active backends, by the service's algorithm. If none is active, it chooses
-/// a terminating one.
-#[inline(always)]
-pub fn choose<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc) -> Choice {
-    choose_near(tables, key, frontend, &Previous::default())
-}
-
-/// Like [`choose`], but keeps the backend `last` of row `row` while the service lists it. For
-/// datagrams of a socket, and packets of a flow.
-#[inline(always)]
-pub fn choose_sticky<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, last: (Ip, Be16), row: u32) -> Choice {
-    choose_near(tables, key, frontend, &Previous { known: true, addr: last.0, port: last.1, row })
+    tables.has_service(&SvcKey::address(addr))
 }
 
 /// The previous backend of a flow or client, if any.
@@ -209,14 +167,7 @@ impl Previous {
     }
 }
 
-/// [`choose_sticky`] if there is a previous backend, and else [`choose`].
-#[inline(always)]
-fn choose_near<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, last: &Previous) -> Choice {
-    let mut picked = Selected { frontend, ..Selected::default() };
-    pick_near(tables, key, &mut picked, last, listed(&frontend)).with(picked)
-}
-
-/// As [`choose_near`], in place: `picked` has the service. The previous backend stays only if it is
+/// Chooses a backend of the service in `picked`. The previous backend stays if it is
 /// among the first `count` of the list.
 #[inline(always)]
 pub(crate) fn pick_near<T: Tables>(
@@ -276,9 +227,8 @@ pub fn select<T: Tables>(tables: &T, key: &SvcKey, picked: &mut Selected) -> Sel
             picked.backend = backend;
             return Selection::Backend;
         }
-        match tables.service(key) {
-            Some(next) => picked.frontend = next,
-            None => return Selection::NotService,
+        if !tables.service(key, &mut picked.frontend) {
+            return Selection::NotService;
         }
     }
     Selection::Raced
@@ -300,6 +250,53 @@ pub(crate) fn usable(frontend: &Svc) -> u32 {
 #[inline(always)]
 pub(crate) fn listed(frontend: &Svc) -> u32 {
     frontend.active.wrapping_add(frontend.terminating)
+}
+
+/// Whether every usable backend is equally likely, whatever came before.
+#[inline(always)]
+const fn is_uniform(frontend: &Svc) -> bool {
+    frontend.slots == 0 && frontend.flags & (SVC_ROUND_ROBIN | SVC_LEAST_CONNECTIONS) == 0
+}
+
+/// The index of a new connection's backend among the usable ones.
+#[inline(always)]
+pub fn place<T: Tables>(tables: &T, frontend: &Svc) -> u32 {
+    let count = usable(frontend);
+    let has_table = frontend.slots != 0 && frontend.active != 0;
+    let len = if has_table { frontend.slots } else { count };
+    let position = if frontend.flags & SVC_ROUND_ROBIN != 0 {
+        tables.next_turn(frontend.service).checked_rem(len).unwrap_or(0)
+    } else {
+        scale(tables.flow_hash().unwrap_or_else(|| tables.random()), len)
+    };
+    if !has_table {
+        return position;
+    }
+    match tables.maglev(frontend.maglev.wrapping_add(position / MaglevRow::SLOTS as u32)) {
+        Some(row) if u32::from(row.slot(position)) < count => row.slot(position).into(),
+        // The table is being rewritten.
+        _ => scale(tables.random(), count),
+    }
+}
+
+/// Compares the backend at index `first` with a random other one. Returns the index of the one
+/// with fewer connections for its weight, and `first` in a tie.
+#[inline(always)]
+pub fn less_loaded<T: Tables>(tables: &T, frontend: &Svc, first: u32) -> u32 {
+    let count = usable(frontend);
+    let step = scale(tables.random(), count.wrapping_sub(1)).wrapping_add(1);
+    let second = first.wrapping_add(step).checked_rem(count).unwrap_or(first);
+    let (first_open, first_weight) = load(tables, frontend.base.wrapping_add(first));
+    let (second_open, second_weight) = load(tables, frontend.base.wrapping_add(second));
+    if second_open * first_weight < first_open * second_weight { second } else { first }
+}
+
+/// The open connections and the weight of the backend in a row.
+#[inline(always)]
+fn load<T: Tables>(tables: &T, row: u32) -> (u64, u64) {
+    let Some(backend) = tables.backend(row) else { return (0, 0) };
+    let open = tables.connections(&BackendKey::new(backend.service, backend.addr, backend.port));
+    (open.into(), backend.weight.into())
 }
 
 #[cfg(test)]

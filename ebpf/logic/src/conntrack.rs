@@ -1,238 +1,182 @@
-//! Connection tracking: flow states, timeouts, and which table holds an entry.
+//! The rules of the connection table: states, timeouts, eviction and shares (ADR 327).
 
 use skep_abi::{
-    CT_DENIED, CT_FIN_HIGH, CT_FIN_LOW, CT_ORIGIN_LOW, CT_PRESENT, CT_RESET, CT_SEEN_REPLY, CT_SHARE_MAX, CT_WAYS, Ct,
-    CtBucket, CtKey, PROTO_TCP, PolicyEpoch,
+    CT_BY_SERVER, CT_CHARGED, CT_COUNTED, CT_ENDED, CT_ONE_WAY, CT_REPLY, CtState, CtStatus, CtTimeouts, PROTO_ICMP,
+    PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
 };
 
-use crate::ct_cache::{Slot, oldest};
-use crate::flow::{Flow, TCP_FIN, TCP_RST};
+use crate::flow::{Flow, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN};
 
-/// Timeout of a TCP connection without a reply, in seconds.
-pub const SYN_TIMEOUT_S: u32 = 60;
-/// Timeout of an established TCP connection.
-pub const ESTABLISHED_TIMEOUT_S: u32 = 21_600;
-/// Timeout of a TCP connection that was reset or closed by both ends.
-pub const CLOSING_TIMEOUT_S: u32 = 10;
-/// Timeout of other protocols.
-pub const DATAGRAM_TIMEOUT_S: u32 = 60;
+/// A UDP flow becomes a stream if it goes on for two seconds after a reply, as in netfilter.
+const STREAM_AFTER_TICKS: i32 = 8;
+/// An end's counter of ticks with unanswered data, and its maximum.
+const IN_VAIN: u8 = 0b11;
+/// How far a RST may be from the other end's last acknowledgement, in units of 64 KiB. A real one
+/// that is further ahead is repeated for the acknowledgements that are still on their way.
+const RST_DISTANCE: u16 = 2;
+/// The same for a FIN, which may follow 16 MiB in flight.
+const FIN_DISTANCE: u16 = 256;
+/// A group of owners, and one of its members, may have this many times the rows that are left.
+const SHARES: [i64; 2] = [12, 6];
 
-/// The table that holds an entry.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum CtLocation {
-    /// There is no entry.
-    #[default]
-    Missing,
-    /// In `CT_CACHE`.
-    Cache,
-    /// In `CT`.
-    Table,
+/// The state of a connection whose first packet this is. `is_reply` is for a TCP connection that is
+/// picked up by a packet of its server.
+#[inline(always)]
+pub fn first_status(flow: &Flow, is_reply: bool, now: u32) -> CtStatus {
+    let state = match flow.tuple.proto {
+        PROTO_TCP | PROTO_SCTP if flow.opens => CtState::SYN_SENT,
+        _ if flow.tcp_flags & TCP_RST != 0 => {
+            return CtStatus { seen: now, serial: 0, state: CtState::CLOSE, flags: 0 };
+        }
+        PROTO_TCP | PROTO_SCTP => CtState::UNACKNOWLEDGED,
+        PROTO_UDP => CtState::UNREPLIED,
+        PROTO_ICMP | PROTO_ICMPV6 => CtState::ICMP,
+        _ => CtState::GENERIC,
+    };
+    CtStatus { seen: now, serial: 0, state, flags: CT_CHARGED | if is_reply { CT_BY_SERVER } else { 0 } }
 }
 
-/// Result of a lookup; the flags are 0 if there is no entry.
-#[repr(C)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CtEntry {
-    /// The content.
-    pub ct: Ct,
-    /// The table.
-    pub location: CtLocation,
-    /// Index in the bucket, if the entry is in `CT_CACHE`.
-    pub way: u32,
-    /// The slot in `CT_CACHE`.
-    pub slot: Slot,
-}
-
-/// A packet's flow and its entry.
-#[repr(C)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CtLookup {
-    /// The key.
-    pub key: CtKey,
-    /// The entry.
-    pub entry: CtEntry,
-    /// Whether the packet's source is first in the key.
-    pub from_low: bool,
-}
-
-/// The flow tables.
-pub trait Flows {
-    /// Runs `look` on a bucket of `CT_CACHE`. Other CPUs may write to it at the same time; a lost
-    /// write does no harm.
-    fn with_bucket<T>(&self, number: u32, look: impl FnOnce(&mut CtBucket) -> T) -> Option<T>;
-    /// The policy's generation, and the seed of the hash.
-    fn epoch(&self) -> PolicyEpoch;
-    /// A clock of 100 to 1,000 ticks a second.
-    fn ticks(&self) -> u32;
-    /// The entry of a flow in `CT`.
-    fn ct_get(&self, key: &CtKey) -> Option<Ct>;
-    /// Adds an entry to `CT`; `false` if it is full.
-    fn ct_insert(&self, key: &CtKey, ct: &Ct) -> bool;
-    /// Replaces an entry of `CT`.
-    fn ct_update(&self, key: &CtKey, ct: &Ct);
-    /// Removes an entry from `CT`.
-    fn ct_remove(&self, key: &CtKey);
-    /// Number of entries in `CT` that an endpoint has opened.
-    fn share(&self, owner: u32) -> u32;
-    /// Adds or subtracts one.
-    fn count_share(&self, owner: u32, more: bool);
-    /// [`store`]; tables may override it with a function that the verifier checks separately.
-    #[inline(always)]
-    fn store(&self, key: &CtKey, entry: &CtEntry, ct: &Ct)
-    where
-        Self: Sized,
+/// The status after a packet. `entry_flags` are those of its direction, and `peer_ack` is the other
+/// end's last acknowledgement. Seeing a packet twice changes nothing.
+#[inline(always)]
+pub fn advance(old: CtStatus, flow: &Flow, entry_flags: u8, peer_ack: u16, now: u32) -> CtStatus {
+    let is_reply = entry_flags & CT_REPLY != 0;
+    let (own, other) = if is_reply { (2, 0) } else { (0, 2) };
+    let mut new = CtStatus { seen: now, flags: old.flags & !(IN_VAIN << other), ..old };
+    if flow.has_data
+        && now != old.seen
+        && old.flags >> own & IN_VAIN != IN_VAIN
+        && is_near(flow.seq, peer_ack, RST_DISTANCE)
     {
-        store(self, key, entry, ct);
+        new.flags += 1 << own;
     }
+    match old.state {
+        CtState::ESTABLISHED if flow.tcp_flags & (TCP_FIN | TCP_RST) | old.flags & CT_ENDED == 0 => {}
+        CtState::UNREPLIED if is_reply => new.state = CtState::REPLIED,
+        CtState::REPLIED if idle_ticks(old, now) < STREAM_AFTER_TICKS => new.seen = old.seen,
+        CtState::REPLIED => new.state = CtState::STREAM,
+        _ if flow.tcp_flags != 0 => advance_tcp(&mut new, credible_flags(flow, peer_ack), entry_flags),
+        _ => {}
+    }
+    new
 }
 
-/// An interval of a few ticks. Timestamps of flows need not be more precise.
-const MOMENT_BITS: u32 = 2;
-
-/// The interval of a tick.
+/// A packet's flags without a RST or FIN that its receiver would ignore, so that nobody can end the
+/// connections of others by guessing their ports.
 #[inline(always)]
-pub(crate) const fn moment(ticks: u32) -> u32 {
-    ticks >> MOMENT_BITS
+fn credible_flags(flow: &Flow, peer_ack: u16) -> u8 {
+    let distance = if flow.tcp_flags & TCP_RST == 0 { FIN_DISTANCE } else { RST_DISTANCE };
+    if is_near(flow.seq, peer_ack, distance) { flow.tcp_flags } else { flow.tcp_flags & !(TCP_RST | TCP_FIN) }
 }
 
-/// Finds a flow in `CT_CACHE`.
 #[inline(always)]
-pub(crate) fn lookup_cache<F: Flows>(flows: &F, flow: &Flow, known: &mut CtLookup) {
-    let (key, from_low) = flow.key();
-    let slot = Slot::of(&key, flows.epoch().seed);
-    let mut entry = CtEntry { slot, ..CtEntry::default() };
-    flows.with_bucket(slot.bucket, |row| {
-        if let Some(way) = slot.find(row, &key) {
-            entry = CtEntry { ct: row.states[way], location: CtLocation::Cache, way: way as u32, slot };
+const fn is_near(number: u16, known: u16, ahead: u16) -> bool {
+    known == 0 || number.wrapping_sub(known).wrapping_add(RST_DISTANCE) <= ahead + RST_DISTANCE
+}
+
+/// Records a packet in [`skep_abi::CtRow::acks`], and returns the other end's number. `None` for an
+/// ACK from a client that has not seen the SYN-ACK, which must not complete the handshake.
+#[inline(always)]
+pub fn note_ack([client, server]: &mut [u16; 2], state: CtState, flow: &Flow, is_reply: bool) -> Option<u16> {
+    let (own, peer) = if is_reply { (server, client) } else { (client, server) };
+    if flow.tcp_flags & (TCP_ACK | TCP_RST) == TCP_ACK && *own != flow.ack {
+        if state == CtState::SYN_RECV && !is_reply && !is_near(flow.ack, *own, RST_DISTANCE) {
+            return None;
         }
-    });
-    *known = CtLookup { key, entry, from_low };
-}
-
-/// Finds a flow in `CT` that is not in `CT_CACHE`.
-#[inline(always)]
-pub(crate) fn lookup_table<F: Flows>(flows: &F, known: &mut CtLookup) {
-    if known.entry.location == CtLocation::Missing
-        && let Some(ct) = flows.ct_get(&known.key)
-    {
-        (known.entry.ct, known.entry.location) = (ct, CtLocation::Table);
+        *own = flow.ack;
     }
-}
-
-/// Timeout of an entry with these flags, in seconds.
-#[inline(always)]
-pub const fn timeout_s(proto: u8, flags: u32) -> u32 {
-    if proto != PROTO_TCP {
-        DATAGRAM_TIMEOUT_S
-    } else if is_closing(flags) {
-        CLOSING_TIMEOUT_S
-    } else if flags & (CT_SEEN_REPLY | CT_DENIED) == CT_SEEN_REPLY {
-        ESTABLISHED_TIMEOUT_S
-    } else {
-        SYN_TIMEOUT_S
+    if is_reply && flow.tcp_flags & TCP_SYN != 0 && is_tentative(state) {
+        *peer = flow.seq;
     }
+    Some(*peer)
 }
 
-/// Whether an entry has timed out.
 #[inline(always)]
-pub const fn is_expired(proto: u8, ct: &Ct, now_s: u32) -> bool {
-    // Another CPU may have read the clock a moment later, so the difference can be negative.
-    let silent_s = now_s.wrapping_sub(ct.seen_s) as i32;
-    silent_s > timeout_s(proto, ct.flags) as i32
-}
-
-/// Whether the connection was reset, or closed by both ends.
-#[inline(always)]
-pub const fn is_closing(flags: u32) -> bool {
-    flags & CT_RESET != 0 || flags & (CT_FIN_LOW | CT_FIN_HIGH) == CT_FIN_LOW | CT_FIN_HIGH
-}
-
-/// Whether the connection is established. Only then is its entry moved to `CT` when it is evicted.
-#[inline(always)]
-pub const fn is_established(flags: u32) -> bool {
-    flags & CT_SEEN_REPLY != 0 && flags & CT_DENIED == 0 && !is_closing(flags)
-}
-
-/// A new entry for the flow of a packet, which the packet's source has opened or else its
-/// destination.
-#[inline(always)]
-pub(crate) fn open(flow: &Flow, from_low: bool, by_source: bool, owner: u32, generation: u32, now_s: u32) -> Ct {
-    let origin = if from_low == by_source { CT_ORIGIN_LOW } else { 0 };
-    let ct = Ct { seen_s: now_s, generation, owner, flags: CT_PRESENT | origin };
-    Ct { flags: advance(ct.flags, flow, from_low), ..ct }
-}
-
-/// The flags after a packet.
-#[inline(always)]
-pub(crate) fn advance(mut flags: u32, flow: &Flow, from_low: bool) -> u32 {
-    if !is_from_origin(flags, from_low) {
-        flags |= CT_SEEN_REPLY;
-    }
-    if flow.proto == PROTO_TCP {
-        if flow.tcp_flags & TCP_RST != 0 {
-            flags |= CT_RESET;
+fn advance_tcp(status: &mut CtStatus, tcp_flags: u8, entry_flags: u8) {
+    let (is_reply, is_one_way) = (entry_flags & CT_REPLY != 0, entry_flags & CT_ONE_WAY != 0);
+    let is_other_end = is_reply != (status.flags & CT_BY_SERVER != 0);
+    let has = |flag| tcp_flags & flag != 0;
+    status.state = match status.state {
+        // A closed connection is not charged, so it must never come back.
+        state @ (CtState::CLOSE | CtState::TIME_WAIT) => state,
+        _ if has(TCP_RST) || (status.flags & CT_ENDED != 0 && !is_reply) => CtState::CLOSE,
+        _ if is_one_way && has(TCP_FIN) => CtState::TIME_WAIT,
+        _ if is_one_way && has(TCP_ACK) => CtState::ONE_WAY,
+        CtState::SYN_SENT if is_reply && has(TCP_SYN) => CtState::SYN_RECV,
+        state @ CtState::SYN_SENT => state,
+        state @ CtState::UNACKNOWLEDGED if !is_other_end => state,
+        CtState::SYN_RECV | CtState::UNACKNOWLEDGED | CtState::ESTABLISHED if has(TCP_FIN) => {
+            status.flags = status.flags & !CT_BY_SERVER | if is_reply { CT_BY_SERVER } else { 0 };
+            CtState::FIN_WAIT
         }
-        if flow.tcp_flags & TCP_FIN != 0 {
-            flags |= if from_low { CT_FIN_LOW } else { CT_FIN_HIGH };
-        }
+        CtState::SYN_RECV if !is_reply && has(TCP_ACK) => CtState::ESTABLISHED,
+        CtState::UNACKNOWLEDGED => CtState::ESTABLISHED,
+        // The server has accepted a new connection with the same ports.
+        CtState::FIN_WAIT | CtState::CLOSE_WAIT if is_reply && has(TCP_SYN) => CtState::ESTABLISHED,
+        CtState::FIN_WAIT | CtState::CLOSE_WAIT if is_other_end && has(TCP_FIN) => CtState::LAST_ACK,
+        CtState::FIN_WAIT if is_other_end => CtState::CLOSE_WAIT,
+        CtState::LAST_ACK if !is_other_end => CtState::TIME_WAIT,
+        state => state,
+    };
+    if is_closed(status.state) {
+        status.flags &= !(CT_CHARGED | CT_COUNTED);
+    } else if status.state == CtState::FIN_WAIT {
+        status.flags &= !CT_COUNTED;
     }
-    flags
 }
 
-/// Whether a packet comes from the end that opened the flow.
+/// Ticks since the last packet. Negative if another CPU has read the clock a moment later.
 #[inline(always)]
-pub(crate) const fn is_from_origin(flags: u32, from_low: bool) -> bool {
-    (flags & CT_ORIGIN_LOW != 0) == from_low
+const fn idle_ticks(status: CtStatus, now: u32) -> i32 {
+    now.wrapping_sub(status.seen).cast_signed()
 }
 
-/// Stores an entry after a packet.
+/// Ticks until the connection expires; negative once it has. A connection whose peer no longer
+/// answers has a shorter timeout, because its sender will give up without a FIN.
 #[inline(always)]
-pub(crate) fn write<F: Flows>(flows: &F, key: &CtKey, entry: &CtEntry, ct: &Ct) {
-    if entry.location != CtLocation::Cache {
-        return flows.store(key, entry, ct);
+pub fn ticks_left(status: CtStatus, timeouts: &CtTimeouts, now: u32) -> i32 {
+    let is_unanswered = status.flags & status.flags >> 1 & 0b0101 != 0;
+    let state =
+        if status.state == CtState::ESTABLISHED && is_unanswered { CtState::UNACKNOWLEDGED } else { status.state };
+    match state {
+        CtState::FREE | CtState::DELETED => -1,
+        CtState::BUSY => 0,
+        _ => timeouts[usize::from(state.0) % timeouts.len()].cast_signed().wrapping_sub(idle_ticks(status, now)),
     }
-    flows.with_bucket(entry.slot.bucket, |row| {
-        let way = entry.way as usize % CT_WAYS;
-        // Another flow may have taken the slot.
-        if row.tags[way] == entry.slot.tag {
-            (row.written[way], row.states[way]) = (flows.ticks(), *ct);
-        }
-    });
 }
 
-/// Stores an entry that was not in `CT_CACHE`. It belongs there, unless it is in `CT` and still
-/// established.
+/// Whether both ends are done with the connection. Such connections are evicted first.
 #[inline(always)]
-pub fn store<F: Flows>(flows: &F, key: &CtKey, entry: &CtEntry, ct: &Ct) {
-    if entry.location == CtLocation::Table {
-        if is_established(ct.flags) {
-            return flows.ct_update(key, ct);
-        }
-        flows.ct_remove(key);
-        flows.count_share(entry.ct.owner, false);
-    }
-    let now = flows.ticks();
-    flows.with_bucket(entry.slot.bucket, |row| {
-        let way = oldest(row, now);
-        if row.tags[way] != 0 {
-            evict(flows, &row.keys[way], &row.states[way], ct.seen_s);
-        }
-        entry.slot.write(row, way, key, ct, now);
-    });
+pub fn is_closed(state: CtState) -> bool {
+    matches!(state, CtState::TIME_WAIT | CtState::CLOSE)
 }
 
-/// Makes room for a new flow. The evicted entry moves to `CT` if it is established and its
-/// endpoint's quota is not exhausted.
+/// Whether a SYN is for a new connection with the same tuple.
 #[inline(always)]
-fn evict<F: Flows>(flows: &F, key: &CtKey, ct: &Ct, now_s: u32) {
-    if !is_established(ct.flags) || is_expired(key.proto, ct, now_s) || flows.share(ct.owner) >= CT_SHARE_MAX {
-        return;
-    }
-    if let Some(earlier) = flows.ct_get(key) {
-        flows.ct_update(key, ct);
-        flows.count_share(earlier.owner, false);
-    } else if !flows.ct_insert(key, ct) {
-        return;
-    }
-    flows.count_share(ct.owner, true);
+pub fn is_reopenable(status: CtStatus) -> bool {
+    is_closed(status.state) || status.state == CtState::LAST_ACK || status.flags & CT_ENDED != 0
 }
+
+/// Whether the connection is not established, and may be evicted if there is no other room.
+#[inline(always)]
+pub fn is_tentative(state: CtState) -> bool {
+    (CtState::SYN_SENT.0..CtState::ESTABLISHED.0).contains(&state.0)
+}
+
+/// Which of a connection's two owners has used up its share, if any: a dynamic threshold
+/// (Choudhury and Hahne, 1998). One owner can use most of an empty table, and always leaves room.
+#[inline(always)]
+pub fn exhausted_owner(owned: [i32; 2], charged: i32, rows: u32) -> Option<usize> {
+    let left = i64::from(rows) - i64::from(charged);
+    [1, 0].into_iter().find(|&owner| i64::from(owned[owner]) >= SHARES[owner] * left)
+}
+
+/// The high bits of [`skep_abi::CtRow::verdict`]. With the serial number in them, a late write for
+/// the row's previous connection only causes another evaluation.
+#[inline(always)]
+pub const fn verdict_stamp(generation: u32, serial: u16) -> u32 {
+    generation.wrapping_add((serial as u32).wrapping_mul(0x9e37_79b1)) << 2
+}
+
+#[cfg(test)]
+mod tests;

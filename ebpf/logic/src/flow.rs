@@ -1,215 +1,196 @@
-//! The flow that a packet belongs to.
+//! Transport headers: the flow that a packet belongs to.
 
-use skep_abi::{
-    Be16, CtKey, FRAGMENT_POLICY, FragmentKey, Ip, Ip4, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
-};
+use skep_abi::{Be16, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP, Tuple};
 
-use crate::packet::{Chain, Frame, Malformed, Packet, Part, TCP_ACK, TCP_SYN, follow};
+use crate::packet::{IpHeader, Packet, Part};
 
 /// FIN in TCP's flags.
 pub const TCP_FIN: u8 = 0x01;
+/// SYN in TCP's flags.
+pub const TCP_SYN: u8 = 0x02;
 /// RST in TCP's flags.
 pub const TCP_RST: u8 = 0x04;
+/// ACK in TCP's flags.
+pub const TCP_ACK: u8 = 0x10;
 
-const FRAGMENT_OFFSET: u16 = 0x1fff;
+/// Bytes of an ICMP error before the packet that it quotes.
+pub(crate) const ICMP_LEN: usize = 8;
 
-const ICMP_ECHO_REPLY: u8 = 0;
-const ICMP_UNREACHABLE: u8 = 3;
-const ICMP_ECHO: u8 = 8;
-const ICMP_TIME_EXCEEDED: u8 = 11;
-const ICMP_PARAMETER: u8 = 12;
-/// Lower types of ICMPv6 are errors (RFC 4443, 2.1).
-const ICMPV6_ECHO: u8 = 128;
-const ICMPV6_ECHO_REPLY: u8 = 129;
+/// What the tuple of a [`Flow`] is made of.
+#[repr(u8)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Transport {
+    /// The protocol has no ports.
+    #[default]
+    Portless,
+    /// TCP, UDP, SCTP or an ICMP echo.
+    Ports,
+    /// An ICMP error (RFC 792, RFC 4443). The tuple is that of a reply to the quoted packet.
+    Error,
+    /// A later fragment, whose ports are unknown.
+    Fragment,
+    /// The header is cut short.
+    Truncated,
+}
 
-/// The flow of a packet, in the packet's direction. The addresses are first and aligned, so that
-/// they are copied and compared as words.
-#[repr(C, align(8))]
+/// The flow of a packet.
+#[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Flow {
-    /// Source address.
-    pub src: Ip,
-    /// Destination address.
-    pub dst: Ip,
-    /// Identification of a fragmented datagram.
-    pub id: u32,
-    /// Source port, or an echo's id.
-    pub src_port: Be16,
-    /// Destination port, or an echo's id.
-    pub dst_port: Be16,
-    /// IANA protocol number.
-    pub proto: u8,
-    /// TCP's flags; 0 for others.
+    /// The key in the connection table.
+    pub tuple: Tuple,
+    /// Where the ports come from.
+    pub transport: Transport,
+    /// TCP's flags, or their equivalent for SCTP; 0 for others.
     pub tcp_flags: u8,
-    /// Whether the packet is an ICMP error about another flow.
-    pub reports: bool,
-    /// Fragmentation state.
-    pub part: Part,
-    /// Whether the node's own policies decide, instead of the pods'. Each has its own entries. It
-    /// is not read from the packet.
-    pub is_node: bool,
+    /// Whether the packet may open a connection: a SYN, an INIT, a datagram or an echo request.
+    pub opens: bool,
+    /// Whether it is a TCP segment with data.
+    pub has_data: bool,
+    /// TCP's sequence number, in the form of [`skep_abi::CtRow::acks`]; 0 for others.
+    pub seq: u16,
+    /// The same for its acknowledgement number.
+    pub ack: u16,
+    /// The header that an ICMP error quotes, as it was received.
+    pub(crate) quoted: IpHeader,
 }
 
 impl Flow {
-    /// From a packet.
-    ///
-    /// # Errors
-    /// The transport header is cut short.
-    #[inline(always)]
-    pub fn of<P: Packet + ?Sized>(packet: &P, frame: &Frame) -> Result<Self, Malformed> {
+    /// The flow of any packet.
+    pub fn parse(frame: &[u8], ip: &IpHeader) -> Self {
         let mut flow = Self::default();
-        flow.read(packet, frame)?;
-        Ok(flow)
-    }
-
-    /// As [`Flow::of`], in place.
-    ///
-    /// # Errors
-    /// As for [`Flow::of`].
-    #[inline(always)]
-    pub fn read<P: Packet + ?Sized>(&mut self, packet: &P, frame: &Frame) -> Result<(), Malformed> {
-        let ip = &frame.ip;
-        // One by one: the compiler copies the second of a pair word by word.
-        self.src = ip.src;
-        self.dst = ip.dst;
-        (self.id, self.proto, self.part) = (ip.id, ip.proto, ip.part);
-        (self.src_port, self.dst_port, self.tcp_flags, self.reports) = (Be16::new(0), Be16::new(0), 0, false);
-        if self.part == Part::Later { Ok(()) } else { self.read_transport(packet, ip.l4) }
-    }
-
-    #[inline(always)]
-    fn read_transport<P: Packet + ?Sized>(&mut self, packet: &P, l4: usize) -> Result<(), Malformed> {
-        if self.proto == PROTO_TCP {
-            let header = packet.peek::<14>(l4).ok_or(Malformed)?;
-            self.src_port = Be16::from_bytes([header[0], header[1]]);
-            self.dst_port = Be16::from_bytes([header[2], header[3]]);
-            self.tcp_flags = header[13];
-        } else if has_ports(self.proto) {
-            let [a, b, c, d] = packet.peek::<4>(l4).ok_or(Malformed)?;
-            self.src_port = Be16::from_bytes([a, b]);
-            self.dst_port = Be16::from_bytes([c, d]);
-        } else if self.proto == PROTO_ICMP {
-            let [kind, _, _, _, a, b, _, _] = packet.load::<8>(l4).ok_or(Malformed)?;
-            if matches!(kind, ICMP_ECHO | ICMP_ECHO_REPLY) {
-                self.src_port = Be16::from_bytes([a, b]);
-                self.dst_port = self.src_port;
-            }
-            self.reports = matches!(kind, ICMP_UNREACHABLE | ICMP_TIME_EXCEEDED | ICMP_PARAMETER);
-        } else if self.proto == PROTO_ICMPV6 {
-            let [kind, _, _, _, a, b, _, _] = packet.load::<8>(l4).ok_or(Malformed)?;
-            if matches!(kind, ICMPV6_ECHO | ICMPV6_ECHO_REPLY) {
-                self.src_port = Be16::from_bytes([a, b]);
-                self.dst_port = self.src_port;
-            }
-            self.reports = kind < ICMPV6_ECHO;
+        if !flow.read(frame, ip) {
+            flow.read_rare(frame, ip);
         }
-        Ok(())
+        flow
     }
 
-    /// The flow that an ICMP error is about, in the direction of the packet in it; `None` if that
-    /// cannot be read.
+    /// Reads a TCP or UDP header. `false` for all else, for which [`Flow::read_rare`] must follow.
     #[inline(always)]
-    pub fn reported<P: Packet + ?Sized>(packet: &P, l4: usize, v4: bool) -> Option<Self> {
-        let mut flow = Self::default();
-        flow.read_reported(packet, l4, v4).then_some(flow)
-    }
-
-    /// As [`Flow::reported`], in place: `false` if it cannot be read.
-    #[inline(always)]
-    pub fn read_reported<P: Packet + ?Sized>(&mut self, packet: &P, l4: usize, v4: bool) -> bool {
-        let place = if v4 { self.read_reported_v4(packet, l4 + 8) } else { self.read_reported_v6(packet, l4 + 8) };
-        let Some(place) = place else { return false };
-        (self.id, self.tcp_flags, self.reports, self.part) = (0, 0, false, Part::Whole);
-        (self.src_port, self.dst_port) = (Be16::new(0), Be16::new(0));
-        let Some([a, b, c, d]) = packet.load::<4>(place) else { return false };
-        if has_ports(self.proto) {
-            self.src_port = Be16::from_bytes([a, b]);
-            self.dst_port = Be16::from_bytes([c, d]);
-        } else if self.proto == if v4 { PROTO_ICMP } else { PROTO_ICMPV6 } {
-            let Some(id) = packet.load::<2>(place + 4) else { return false };
-            self.src_port = Be16::from_bytes(id);
-            self.dst_port = self.src_port;
+    pub fn read<P: Packet + ?Sized>(&mut self, packet: &P, ip: &IpHeader) -> bool {
+        self.tuple.src = ip.src;
+        self.tuple.dst = ip.dst;
+        (self.tuple.proto, self.tcp_flags, self.opens, self.has_data) = (ip.proto, 0, false, false);
+        (self.seq, self.ack) = (0, 0);
+        if ip.part == Part::Later {
+            return false;
         }
-        true
-    }
-
-    /// Reads addresses and protocol. Returns the offset of the transport header.
-    #[inline(always)]
-    fn read_reported_v6<P: Packet + ?Sized>(&mut self, packet: &P, at: usize) -> Option<usize> {
-        let [proto] = packet.load::<1>(at + 6)?;
-        let mut chain = Chain { proto, at: at + 40, part: Part::Whole, id: 0 };
-        follow(packet, &mut chain).ok()?;
-        let is_read = packet.read(at + 8, &mut self.src.0) && packet.read(at + 24, &mut self.dst.0);
-        // A later fragment has no ports. IPv6 packets with mapped IPv4 addresses are not valid.
-        if !is_read || chain.part == Part::Later || self.src.is_v4() || self.dst.is_v4() {
-            return None;
+        if ip.proto == PROTO_TCP {
+            let Some([ports, seq, ack, rest]) = packet.words(ip.l4) else { return false };
+            let [offset, flags, ..] = rest.to_ne_bytes();
+            [self.seq, self.ack] = [seq, ack].map(|number| (u32::from_be(number) >> 16) as u16 | 1);
+            self.has_data = ip.payload_len != u16::from(offset >> 4) * 4;
+            self.set_ports(ports);
+            self.set_flags(flags);
+            return true;
         }
-        self.proto = chain.proto;
-        Some(chain.at)
+        let ports = if ip.proto == PROTO_UDP { packet.words(ip.l4) } else { None };
+        self.opens = ports.map(|[ports]| self.set_ports(ports)).is_some();
+        self.opens
     }
 
+    /// Reads the header of SCTP or ICMP.
     #[inline(always)]
-    fn read_reported_v4<P: Packet + ?Sized>(&mut self, packet: &P, at: usize) -> Option<usize> {
-        let raw = packet.load::<20>(at)?;
-        let words = (raw[0] & 0x0f) as usize;
-        let later = u16::from_be_bytes([raw[6], raw[7]]) & FRAGMENT_OFFSET != 0;
-        if raw[0] >> 4 != 4 || words < 5 || later {
-            return None;
-        }
-        self.src = Ip4([raw[12], raw[13], raw[14], raw[15]]).into();
-        self.dst = Ip4([raw[16], raw[17], raw[18], raw[19]]).into();
-        self.proto = raw[9];
-        Some(at + words * 4)
-    }
-
-    /// The key, and whether the packet's source is first in it.
-    #[inline(always)]
-    pub fn key(&self) -> (CtKey, bool) {
-        // SAFETY: the flow is aligned to 8 bytes, and these are its first two fields.
-        let [src, dst]: [[u64; 2]; 2] = unsafe { *core::ptr::from_ref(self).cast() };
-        // By halves of an address, in two comparisons instead of four.
-        let order = |ip: [u64; 2]| (ip[0].rotate_left(32), ip[1].rotate_left(32));
-        let from_low = order(src) < order(dst);
-        let (low, high, low_port, high_port) = if from_low {
-            (self.src, self.dst, self.src_port, self.dst_port)
-        } else {
-            (self.dst, self.src, self.dst_port, self.src_port)
+    pub fn read_rare<P: Packet + ?Sized>(&mut self, packet: &P, ip: &IpHeader) {
+        self.set_ports(0);
+        let transport = match ip.proto {
+            _ if ip.part == Part::Later => Some(Transport::Fragment),
+            PROTO_TCP | PROTO_UDP => None,
+            PROTO_SCTP => packet.words(ip.l4).map(|[ports, _, _, chunk]| {
+                self.set_ports(ports);
+                self.set_flags(flags_of_chunk(chunk.to_ne_bytes()[0]));
+                Transport::Ports
+            }),
+            _ if is_icmp(ip) => self.read_icmp(packet, ip),
+            _ => Some(Transport::Portless),
         };
-        let (proto, is_node) = (self.proto, self.is_node.into());
-        (CtKey { low, high, low_port, high_port, proto, is_node, pad: [0; 2] }, from_low)
+        self.transport = transport.unwrap_or(Transport::Truncated);
     }
 
-    /// The key of its fragments.
+    /// Whether the packet opens a TCP connection or an SCTP association.
     #[inline(always)]
-    pub fn fragment_key(&self) -> FragmentKey {
-        FragmentKey { src: self.src, dst: self.dst, id: self.id, proto: self.proto, by: FRAGMENT_POLICY, pad: [0; 2] }
+    pub const fn is_syn(&self) -> bool {
+        self.tcp_flags & (TCP_SYN | TCP_ACK) == TCP_SYN
     }
 
-    /// Whether the packet opens a TCP connection.
+    /// Whether it is any other packet of these protocols.
     #[inline(always)]
-    pub fn is_syn(&self) -> bool {
-        self.proto == PROTO_TCP && self.tcp_flags & (TCP_SYN | TCP_ACK) == TCP_SYN
+    pub const fn is_midstream(&self) -> bool {
+        self.tcp_flags != 0 && !self.opens
     }
 
-    /// Whether the packet leaves the state of its flow unchanged.
     #[inline(always)]
-    pub fn is_steady(&self) -> bool {
-        !self.reports && self.part == Part::Whole && self.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST) == 0
+    const fn set_ports(&mut self, ports: u32) {
+        (self.tuple.src_port, self.tuple.dst_port) = (Be16::from_ne(ports), Be16::from_ne(ports >> 16));
+        self.transport = Transport::Ports;
     }
 
-    /// Whether this is a TCP packet that does not open a connection.
     #[inline(always)]
-    pub fn is_midstream(&self) -> bool {
-        self.proto == PROTO_TCP && !self.is_syn()
+    const fn set_flags(&mut self, flags: u8) {
+        self.tcp_flags = flags;
+        self.opens = self.is_syn();
+    }
+
+    #[inline(always)]
+    fn read_icmp<P: Packet + ?Sized>(&mut self, packet: &P, ip: &IpHeader) -> Option<Transport> {
+        let header @ [kind, ..] = packet.load::<6>(ip.l4)?;
+        if let Some(ports) = echo_ports(ip.v4, header) {
+            self.set_ports(ports);
+            self.opens = matches!(kind, 8 | 128);
+            return Some(Transport::Ports);
+        }
+        if ip.part != Part::Whole || !matches!((ip.v4, kind), (true, 3 | 11 | 12) | (false, 1..=4)) {
+            return Some(Transport::Portless);
+        }
+        let (quoted, at) = (&mut self.quoted, ip.l4 + ICMP_LEN);
+        if ip.v4 { quoted.read_v4(packet, at) } else { quoted.read_v6(packet, at) }.ok()?;
+        // An error goes to the sender of the packet that it quotes.
+        if quoted.part == Part::Later || quoted.src != ip.dst {
+            return Some(Transport::Portless);
+        }
+        let ports = match quoted.proto {
+            PROTO_TCP | PROTO_UDP | PROTO_SCTP => u32::from_ne_bytes(packet.load(quoted.l4)?),
+            _ if is_icmp(quoted) => echo_ports(ip.v4, packet.load(quoted.l4)?).unwrap_or(0),
+            _ => 0,
+        };
+        (self.tuple.src, self.tuple.proto) = (quoted.dst, quoted.proto);
+        self.set_ports(ports.rotate_left(16));
+        Some(Transport::Error)
     }
 }
 
 #[inline(always)]
-fn has_ports(proto: u8) -> bool {
-    proto == PROTO_TCP || proto == PROTO_UDP || proto == PROTO_SCTP
+const fn is_icmp(ip: &IpHeader) -> bool {
+    ip.proto == if ip.v4 { PROTO_ICMP } else { PROTO_ICMPV6 }
+}
+
+/// [`Tuple::ports`] of an ICMP header; `None` if it is not an echo.
+#[inline(always)]
+const fn echo_ports(v4: bool, [kind, _, _, _, high, low]: [u8; 6]) -> Option<u32> {
+    match (v4, kind) {
+        (true, 8) | (false, 128) => Some(u32::from_ne_bytes([high, low, 0, 0])),
+        (true, 0) | (false, 129) => Some(u32::from_ne_bytes([0, 0, high, low])),
+        _ => None,
+    }
+}
+
+/// The TCP flags with the same effect as the first chunk of an SCTP packet (RFC 9260, 3.2).
+#[inline(always)]
+const fn flags_of_chunk(chunk: u8) -> u8 {
+    const INIT: u8 = 1;
+    const INIT_ACK: u8 = 2;
+    const ABORT: u8 = 6;
+    const SHUTDOWN: u8 = 7;
+    const SHUTDOWN_ACK: u8 = 8;
+    match chunk {
+        INIT => TCP_SYN,
+        INIT_ACK => TCP_SYN | TCP_ACK,
+        ABORT => TCP_RST,
+        SHUTDOWN | SHUTDOWN_ACK => TCP_FIN,
+        _ => TCP_ACK,
+    }
 }
 
 #[cfg(test)]
-#[path = "flow/tests.rs"]
 #[allow(clippy::unwrap_used)]
-mod tests;
+pub(crate) mod tests;

@@ -9,53 +9,38 @@
 mod affinity;
 mod attempt;
 mod backend;
-mod balance;
 mod checksum;
 mod conntrack;
-mod ct_cache;
 mod flow;
-mod icmp;
 mod maglev;
-mod nat;
 mod neighbour;
 mod packet;
 mod policy;
+mod port;
 mod reply;
+mod rewrite;
 mod sctp;
-mod verdict_cache;
 mod watch;
-mod xdp;
 
-pub use affinity::{choose_affine, choose_for, is_certain, pick};
+pub use affinity::{is_certain, pick};
 pub use attempt::{attempt_slot, note_answer, note_attempt};
 pub use backend::{
-    Choice, Previous, Selected, Selection, Tables, choose, choose_sticky, find, find_internal, find_previous,
-    is_in_place, is_same, is_service_address, lookup, select,
+    Previous, Selected, Selection, Tables, find, find_internal, find_previous, is_in_place, is_same,
+    is_service_address, less_loaded, place, select,
 };
-pub use balance::{less_loaded, place};
-pub use checksum::{Checksum, decrement_ttl};
 pub use conntrack::{
-    CLOSING_TIMEOUT_S, CtEntry, CtLocation, DATAGRAM_TIMEOUT_S, ESTABLISHED_TIMEOUT_S, Flows, SYN_TIMEOUT_S,
-    is_closing, is_established, is_expired, store, timeout_s,
+    advance, exhausted_owner, first_status, is_closed, is_reopenable, is_tentative, note_ack, ticks_left, verdict_stamp,
 };
-pub use ct_cache::Slot;
-pub use flow::{Flow, TCP_FIN, TCP_RST};
-pub use icmp::{Embedded, Ends, embedded, ends, read_embedded};
+pub use flow::{Flow, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN, Transport};
 pub use maglev::{flow_hash, hashed_port, is_hashed, socket_hash};
-pub use nat::{
-    Added, Existing, NatTable, Opened, Outbound, SnatPorts, changes_connection, current, expel, forget, is_alike,
-    is_fresh, is_held, is_open, is_over, note_tcp, open, outbound, reserve,
-};
 pub use neighbour::{ON_LINK_HOPS, Solicitation};
-pub use packet::{
-    ETH_LEN, Frame, HEADERS_LEN, HOP_LEN, IpHeader, Malformed, Packet, Part, Ports, TCP_ACK, TCP_SYN, opens_flow,
-};
-pub use policy::{
-    End, Policies, Search, Verdict, allows, enforce, evaluate, evaluate_direction, is_enforced, is_related,
-    passes_by_cache,
-};
+pub use packet::{ETH_LEN, IpHeader, Malformed, Packet, Part, V4_LEN, V6_LEN};
+pub use policy::{End, Policies, Search, Verdict, allows, denied, evaluate, evaluate_direction};
+pub use port::{PORT_TRIES, snat_port};
 pub use reply::{Cause, REPLY_MAX, REPLY_MIN, Reply, refusal};
-pub use sctp::{crc32c_multiply, update_crc32c};
-pub use verdict_cache::{CachedVerdict, VERDICT_CACHE_ROWS};
+pub use rewrite::{PacketMut, has_partial_checksum, is_common, rewrite, rewrite_rare, set_hops};
+pub use sctp::crc32c_multiply;
 pub use watch::{is_wanted, latency_bucket};
-pub use xdp::{XDP_V4_LEN, XDP_V6_LEN, XdpPacket};
+
+// Headers are handled as little-endian words, and the programs are built for such CPUs only.
+const _: () = assert!(cfg!(target_endian = "little"));

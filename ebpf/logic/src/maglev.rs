@@ -41,6 +41,12 @@ pub fn socket_hash(key: &SvcKey, client: &Ip, config: &Config) -> u32 {
     flow_hash(key, client, Be16::from_bytes([a.wrapping_add(c), b.wrapping_add(d)]))
 }
 
+/// Maps a 32-bit number evenly to `0..len`, without a division.
+#[inline(always)]
+pub(crate) const fn scale(number: u32, len: u32) -> u32 {
+    ((number as u64 * len as u64) >> 32) as u32
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

@@ -2,13 +2,10 @@
 
 use skep_abi::{PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP};
 
-use crate::flow::{TCP_FIN, TCP_RST};
-use crate::packet::{ETH_LEN, Frame, IpHeader, Malformed, Packet, Part, TCP_ACK, TCP_SYN};
+use crate::flow::{ICMP_LEN, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN};
+use crate::packet::{ETH_LEN, IpHeader, Malformed, Packet, Part, V4_LEN, V6_LEN};
 
-const V4_LEN: usize = 20;
-const V6_LEN: usize = 40;
 const TCP_LEN: usize = 20;
-const ICMP_LEN: usize = 8;
 /// Bytes of the rejected packet that an error quotes: the IP header and 8 more.
 const V4_QUOTE: usize = V4_LEN + 8;
 const V6_QUOTE: usize = V6_LEN + 8;
@@ -49,25 +46,24 @@ pub enum Cause {
 #[inline(always)]
 pub fn refusal<P: Packet + ?Sized>(
     packet: &P,
-    frame: &Frame,
+    ip: &IpHeader,
     cause: Cause,
     reply: &mut Reply,
 ) -> Result<(), Malformed> {
     reply.len = 0;
-    let ip = &frame.ip;
     // Only the first fragment is answered, because later ones have no ports.
     if ip.part == Part::Later {
         return Ok(());
     }
-    let (dst, src) = frame.macs();
-    put(&mut reply.bytes, 0, &src);
-    put(&mut reply.bytes, 6, &dst);
-    put(&mut reply.bytes, 12, &[frame.raw[12], frame.raw[13]]);
+    let head = &mut reply.bytes;
+    if !(packet.read(6, &mut head[..6]) && packet.read(0, &mut head[6..12]) && packet.read(12, &mut head[12..14])) {
+        return Err(Malformed);
+    }
     let mtu = if let Cause::TooBig(mtu) = cause { mtu } else { 0 };
     match (cause, ip.proto) {
-        (Cause::Port, PROTO_TCP) => reset(packet, frame, reply),
-        (_, PROTO_TCP | PROTO_UDP | PROTO_SCTP) if ip.v4 => error_v4(packet, frame, mtu, reply),
-        (_, PROTO_TCP | PROTO_UDP | PROTO_SCTP) => error_v6(packet, frame, mtu, reply),
+        (Cause::Port, PROTO_TCP) => reset(packet, ip, reply),
+        (_, PROTO_TCP | PROTO_UDP | PROTO_SCTP) if ip.v4 => error_v4(packet, ip, mtu, reply),
+        (_, PROTO_TCP | PROTO_UDP | PROTO_SCTP) => error_v6(packet, ip, mtu, reply),
         _ => Ok(()),
     }
 }
@@ -75,8 +71,7 @@ pub fn refusal<P: Packet + ?Sized>(
 /// RFC 9293, 3.10.7.1: the reply to a segment without a connection. For a fragmented segment, it
 /// acknowledges the first fragment, which the sender accepts.
 #[inline(never)]
-fn reset<P: Packet + ?Sized>(packet: &P, frame: &Frame, reply: &mut Reply) -> Result<(), Malformed> {
-    let ip = &frame.ip;
+fn reset<P: Packet + ?Sized>(packet: &P, ip: &IpHeader, reply: &mut Reply) -> Result<(), Malformed> {
     let header = packet.load::<14>(ip.l4).ok_or(Malformed)?;
     let flags = header[13];
     if flags & TCP_RST != 0 {
@@ -84,9 +79,7 @@ fn reset<P: Packet + ?Sized>(packet: &P, frame: &Frame, reply: &mut Reply) -> Re
     }
     let (mut seq, mut ack, mut out) = ([header[8], header[9], header[10], header[11]], [0; 4], TCP_RST);
     if flags & TCP_ACK == 0 {
-        let [high, low] = packet.load::<2>(ETH_LEN + if ip.v4 { 2 } else { 4 }).ok_or(Malformed)?;
-        let len = u32::from(u16::from_be_bytes([high, low])) + if ip.v4 { 0 } else { V6_LEN as u32 };
-        let headers = (ip.l4 - ETH_LEN) as u32 + u32::from(header[12] >> 4) * 4;
+        let (len, headers) = (u32::from(ip.payload_len), u32::from(header[12] >> 4) * 4);
         let phantom = u32::from(flags & TCP_SYN != 0) + u32::from(flags & TCP_FIN != 0);
         let began = u32::from_be_bytes([header[4], header[5], header[6], header[7]]);
         ack = began.wrapping_add(len.wrapping_sub(headers)).wrapping_add(phantom).to_be_bytes();
@@ -94,12 +87,12 @@ fn reset<P: Packet + ?Sized>(packet: &P, frame: &Frame, reply: &mut Reply) -> Re
     }
     let ends = [header[2], header[3], header[0], header[1]];
     if ip.v4 {
-        header_v4(frame, PROTO_TCP, TCP_LEN, reply);
-        segment::<{ ETH_LEN + V4_LEN }>(frame, [ends, seq, ack], out, reply);
+        header_v4(ip, PROTO_TCP, TCP_LEN, reply);
+        segment::<{ ETH_LEN + V4_LEN }>(ip, [ends, seq, ack], out, reply);
         reply.len = REPLY_MIN as u32;
     } else {
-        header_v6(frame, PROTO_TCP, TCP_LEN, reply);
-        segment::<{ ETH_LEN + V6_LEN }>(frame, [ends, seq, ack], out, reply);
+        header_v6(ip, PROTO_TCP, TCP_LEN, reply);
+        segment::<{ ETH_LEN + V6_LEN }>(ip, [ends, seq, ack], out, reply);
         reply.len = (ETH_LEN + V6_LEN + TCP_LEN) as u32;
     }
     Ok(())
@@ -107,20 +100,20 @@ fn reset<P: Packet + ?Sized>(packet: &P, frame: &Frame, reply: &mut Reply) -> Re
 
 /// A TCP header with ports, sequence number, acknowledgement and flags.
 #[inline(always)]
-fn segment<const AT: usize>(frame: &Frame, words: [[u8; 4]; 3], flags: u8, reply: &mut Reply) {
+fn segment<const AT: usize>(ip: &IpHeader, words: [[u8; 4]; 3], flags: u8, reply: &mut Reply) {
     for (number, word) in words.iter().enumerate() {
         put(&mut reply.bytes, AT + 4 * number, word);
     }
     put(&mut reply.bytes, AT + 12, &[(TCP_LEN as u8 / 4) << 4, flags, 0, 0, 0, 0, 0, 0]);
-    let covered = pseudo(&frame.ip, PROTO_TCP, TCP_LEN) + sum::<TCP_LEN, _>(&reply.bytes, AT);
+    let covered = pseudo(ip, PROTO_TCP, TCP_LEN) + sum::<TCP_LEN, _>(&reply.bytes, AT);
     put(&mut reply.bytes, AT + 16, &checksum(covered));
 }
 
 /// RFC 792; with an `mtu` of 0, it is a port unreachable error.
 #[inline(never)]
-fn error_v4<P: Packet + ?Sized>(packet: &P, frame: &Frame, mtu: u16, reply: &mut Reply) -> Result<(), Malformed> {
+fn error_v4<P: Packet + ?Sized>(packet: &P, ip: &IpHeader, mtu: u16, reply: &mut Reply) -> Result<(), Malformed> {
     const ICMP: usize = ETH_LEN + V4_LEN;
-    let options = frame.ip.l4 - ETH_LEN - V4_LEN;
+    let options = ip.l4 - ETH_LEN - V4_LEN;
     let [high, low] = mtu.to_be_bytes();
     put(&mut reply.bytes, ICMP, &[3, if mtu == 0 { 3 } else { 4 }, 0, 0, 0, 0, high, low]);
     let quoted = V4_QUOTE + options;
@@ -128,16 +121,16 @@ fn error_v4<P: Packet + ?Sized>(packet: &P, frame: &Frame, mtu: u16, reply: &mut
         + sum::<ICMP_LEN, _>(&reply.bytes, ICMP);
     put(&mut reply.bytes, ICMP + 2, &checksum(covered));
     let len = ICMP_LEN + quoted;
-    header_v4(frame, PROTO_ICMP, len, reply);
+    header_v4(ip, PROTO_ICMP, len, reply);
     reply.len = (ICMP + len) as u32;
     Ok(())
 }
 
 /// RFC 4443, as [`error_v4`].
 #[inline(never)]
-fn error_v6<P: Packet + ?Sized>(packet: &P, frame: &Frame, mtu: u16, reply: &mut Reply) -> Result<(), Malformed> {
+fn error_v6<P: Packet + ?Sized>(packet: &P, ip: &IpHeader, mtu: u16, reply: &mut Reply) -> Result<(), Malformed> {
     const ICMP: usize = ETH_LEN + V6_LEN;
-    let extensions = frame.ip.l4 - ETH_LEN - V6_LEN;
+    let extensions = ip.l4 - ETH_LEN - V6_LEN;
     if extensions > EXTENSIONS_MAX {
         return Ok(());
     }
@@ -148,30 +141,30 @@ fn error_v6<P: Packet + ?Sized>(packet: &P, frame: &Frame, mtu: u16, reply: &mut
     let len = ICMP_LEN + quoted;
     let covered = quote::<_, { V6_QUOTE + EXTENSIONS_MAX }>(packet, &mut reply.bytes, ICMP + ICMP_LEN, quoted)?
         + sum::<ICMP_LEN, _>(&reply.bytes, ICMP)
-        + pseudo(&frame.ip, PROTO_ICMPV6, len);
+        + pseudo(ip, PROTO_ICMPV6, len);
     put(&mut reply.bytes, ICMP + 2, &checksum(covered));
-    header_v6(frame, PROTO_ICMPV6, len, reply);
+    header_v6(ip, PROTO_ICMPV6, len, reply);
     reply.len = (ICMP + len) as u32;
     Ok(())
 }
 
 /// The IP header of the reply, with source and destination exchanged.
 #[inline(always)]
-fn header_v4(frame: &Frame, proto: u8, payload: usize, reply: &mut Reply) {
+fn header_v4(ip: &IpHeader, proto: u8, payload: usize, reply: &mut Reply) {
     let [high, low] = ((V4_LEN + payload) as u16).to_be_bytes();
     put(&mut reply.bytes, ETH_LEN, &[0x45, 0, high, low, 0, 0, 0x40, 0, HOPS, proto, 0, 0]);
-    put(&mut reply.bytes, ETH_LEN + 12, &frame.ip.dst.v4().0);
-    put(&mut reply.bytes, ETH_LEN + 16, &frame.ip.src.v4().0);
+    put(&mut reply.bytes, ETH_LEN + 12, &ip.dst.v4().0);
+    put(&mut reply.bytes, ETH_LEN + 16, &ip.src.v4().0);
     let covered = sum::<V4_LEN, _>(&reply.bytes, ETH_LEN);
     put(&mut reply.bytes, ETH_LEN + 10, &checksum(covered));
 }
 
 #[inline(always)]
-fn header_v6(frame: &Frame, proto: u8, payload: usize, reply: &mut Reply) {
+fn header_v6(ip: &IpHeader, proto: u8, payload: usize, reply: &mut Reply) {
     let [high, low] = (payload as u16).to_be_bytes();
     put(&mut reply.bytes, ETH_LEN, &[0x60, 0, 0, 0, high, low, proto, HOPS]);
-    put(&mut reply.bytes, ETH_LEN + 8, &frame.ip.dst.0);
-    put(&mut reply.bytes, ETH_LEN + 24, &frame.ip.src.0);
+    put(&mut reply.bytes, ETH_LEN + 8, &ip.dst.0);
+    put(&mut reply.bytes, ETH_LEN + 24, &ip.src.0);
 }
 
 /// Copies the first `len` bytes of the rejected packet, at most `MAX`, from its IP header on.

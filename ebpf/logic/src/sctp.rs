@@ -1,36 +1,15 @@
-//! SCTP (RFC 9260): the chunks that open and close an association, and the checksum.
-
-use crate::flow::{TCP_FIN, TCP_RST};
-use crate::packet::{TCP_ACK, TCP_SYN};
-
-const INIT: u8 = 1;
-const INIT_ACK: u8 = 2;
-const ABORT: u8 = 6;
-const SHUTDOWN: u8 = 7;
-const SHUTDOWN_ACK: u8 = 8;
+//! The checksum of SCTP (RFC 9260, appendix A).
 
 /// The CRC32c polynomial. As in all values here, the highest bit is the coefficient of x⁰.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 /// x⁸, which shifts a remainder by one byte.
 const ONE_BYTE: u32 = 1 << 23;
 
-/// The TCP flags that have the same effect on a flow as a packet's first chunk.
-#[inline(always)]
-pub(crate) const fn tcp_flags_of(chunk: u8) -> u8 {
-    match chunk {
-        INIT => TCP_SYN,
-        INIT_ACK => TCP_SYN | TCP_ACK,
-        ABORT => TCP_RST,
-        SHUTDOWN | SHUTDOWN_ACK => TCP_FIN,
-        _ => 0,
-    }
-}
-
 /// The checksum field of an SCTP packet of `len` bytes after its ports have changed from `old` to
 /// `new`. A CRC is linear, so it changes by the difference times x^(8 · len), whatever the payload.
 /// `multiply` is [`crc32c_multiply`]; programs pass a function that the verifier checks only once.
 #[inline(always)]
-pub fn update_crc32c(
+pub(crate) fn update_crc32c(
     field: [u8; 4],
     old: [u8; 4],
     new: [u8; 4],

@@ -10,8 +10,8 @@ use nix::sys::socket::{self, AddressFamily, LinkAddr, MsgFlags, SockFlag, SockTy
 use skep_abi::{Announced, AnnouncedKey, CONFIG_EGRESS, Egress, Ip, PrefixKey};
 use skep_logic::{REPLY_MAX, Reply, Solicitation};
 
+use crate::clock::now_s;
 use crate::error::Context as _;
-use crate::flows::now_s;
 use crate::{Datapath, Error};
 
 /// How a pod's packets leave the cluster.

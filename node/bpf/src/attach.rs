@@ -1,13 +1,15 @@
 //! Program attachments. Each is a pinned bpf link, so that a later daemon can replace its program.
+//! Without tcx, tc programs are filters instead ([`crate::clsact`]).
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use skep_netmodel::WIREGUARD_DEVICES;
 
+use crate::clsact::{Clsact, Filter};
 use crate::error::Context as _;
 use crate::load::Programs;
 use crate::pin::Pins;
@@ -38,6 +40,8 @@ pub(crate) const LINK_CGROUP: u32 = 3;
 pub(crate) const LINK_XDP: u32 = 6;
 pub(crate) const LINK_TCX: u32 = 11;
 pub(crate) const LINK_NETKIT: u32 = 13;
+/// Stands for a filter.
+pub(crate) const LINK_CLSACT: u32 = u32::MAX;
 
 /// Programs for a kind of interface, in attach order: pin name prefix (followed by the ifindex),
 /// program and attach type.
@@ -109,7 +113,7 @@ pub(crate) fn l3_links() -> Result<Vec<u32>, Error> {
 pub(crate) fn retain_uplinks(pins: &Pins, is_kept: impl Fn(u32) -> bool) -> Result<(), Error> {
     for name in pins.links()? {
         if find_uplink(&name).is_some_and(|(ifindex, ..)| !is_kept(ifindex)) {
-            detach(&pins.link(&name))?;
+            detach(pins, &name)?;
         }
     }
     Ok(())
@@ -125,14 +129,14 @@ pub(crate) fn attach_driver(pins: &Pins, programs: &Programs, ifindex: u32) -> R
 
 /// Detaches the XDP program from an interface.
 pub(crate) fn detach_driver(pins: &Pins, ifindex: u32) -> Result<(), Error> {
-    IN_DRIVER.iter().try_for_each(|(prefix, _, _)| detach(&pins.link(&format!("{prefix}{ifindex}"))))
+    IN_DRIVER.iter().try_for_each(|(prefix, _, _)| detach(pins, &format!("{prefix}{ifindex}")))
 }
 
 /// Attaches the programs of the tunnel's device, or detaches them if `ifindex` is `None`.
 pub(crate) fn attach_overlay(pins: &Pins, programs: &Programs, ifindex: Option<u32>) -> Result<(), Error> {
     AT_OVERLAY.into_iter().try_for_each(|(pin, program, kind)| match ifindex {
         Some(ifindex) => attach(pins, pin, programs.get(program).as_fd(), &Target::link(ifindex, kind)),
-        None => detach(&pins.link(pin)),
+        None => detach(pins, pin),
     })
 }
 
@@ -171,7 +175,7 @@ pub(crate) fn has_pod(pins: &Pins, ifindex: u32) -> Result<bool, Error> {
 
 fn has_link(pins: &Pins, all: &[(&str, &str, u32)], ifindex: u32) -> Result<bool, Error> {
     for (prefix, _, attach_type) in all {
-        if open(&pins.link(&format!("{prefix}{ifindex}")), &Target::link(ifindex, *attach_type))?.is_none() {
+        if !is_attached(pins, &format!("{prefix}{ifindex}"), &Target::link(ifindex, *attach_type))? {
             return Ok(false);
         }
     }
@@ -180,7 +184,7 @@ fn has_link(pins: &Pins, all: &[(&str, &str, u32)], ifindex: u32) -> Result<bool
 
 /// Detaches the programs of a pod's veth.
 pub(crate) fn detach_pod(pins: &Pins, ifindex: u32) -> Result<(), Error> {
-    AT_NETKIT.iter().chain(&AT_POD).try_for_each(|(prefix, _, _)| detach(&pins.link(&format!("{prefix}{ifindex}"))))
+    AT_NETKIT.iter().chain(&AT_POD).try_for_each(|(prefix, _, _)| detach(pins, &format!("{prefix}{ifindex}")))
 }
 
 /// Interface index, program and attach type of a pin, by its name.
@@ -204,9 +208,8 @@ pub(crate) fn adopt_links(pins: &Pins, programs: &Programs) -> Result<(), Error>
             .find_map(|all| find(all, &name))
             .or_else(|| find_uplink(&name));
         let Some((ifindex, program, attach_type)) = known else { continue };
-        let path = pins.link(&name);
-        if !replace(&path, programs.get(program).as_fd(), &Target::link(ifindex, attach_type))? {
-            detach(&path)?;
+        if !replace(pins, &name, programs.get(program).as_fd(), &Target::link(ifindex, attach_type))? {
+            detach(pins, &name)?;
         }
     }
     Ok(())
@@ -218,10 +221,8 @@ pub(crate) fn forget_others(pins: &Pins, programs: &Programs) -> Result<(), Erro
     for name in pins.links()? {
         let path = pins.link(&name);
         let what = || format!("inspect {}", path.display());
-        let Some(link) = sys::open_pin(&path).context(what)? else { continue };
-        let info: sys::LinkInfo = sys::info(link.as_fd()).context(what)?;
-        if !own.contains(&info.prog_id) {
-            detach(&path)?;
+        if link_info(&path).context(what)?.is_some_and(|info| !own.contains(&info.prog_id)) {
+            detach(pins, &name)?;
         }
     }
     Ok(())
@@ -230,6 +231,12 @@ pub(crate) fn forget_others(pins: &Pins, programs: &Programs) -> Result<(), Erro
 /// The index of an interface in the calling thread's network namespace.
 pub(crate) fn link_index(name: &str) -> Result<u32, Error> {
     nix::net::if_::if_nametoindex(name).map_err(|_| Error::NoLink { name: name.to_owned() })
+}
+
+/// Name of an interface in the calling thread's network namespace, or else its index.
+pub(crate) fn link_name(ifindex: u32) -> String {
+    let name = nix::net::if_::if_indextoname(ifindex).ok().and_then(|name| name.into_string().ok());
+    name.unwrap_or_else(|| format!("interface {ifindex}"))
 }
 
 struct Target {
@@ -249,44 +256,96 @@ impl Target {
 }
 
 fn attach(pins: &Pins, name: &str, program: BorrowedFd<'_>, target: &Target) -> Result<(), Error> {
-    let path = pins.link(name);
-    if replace(&path, program, target)? {
+    if replace(pins, name, program, target)? {
         return Ok(());
     }
-    detach(&path)?;
+    detach(pins, name)?;
+    if let Some(clsact) = pins.clsact.as_ref().filter(|_| matches!(target.attach_type, TCX_INGRESS | TCX_EGRESS)) {
+        return attach_filter(clsact, pins, name, program, target);
+    }
     let link = sys::link_create(program, target.fd_or_ifindex, target.attach_type, target.flags);
     let link = link.context(|| format!("attach {name}"))?;
-    sys::pin(link.as_fd(), &path).context(|| format!("pin link {name}"))
+    sys::pin(link.as_fd(), &pins.link(name)).context(|| format!("pin link {name}"))
 }
 
-/// Opens a pinned link; `None` if there is none, or it is attached to something else.
-fn open(path: &Path, target: &Target) -> Result<Option<OwnedFd>, Error> {
-    let Some(link) = sys::open_pin(path).context(|| format!("open {}", path.display()))? else { return Ok(None) };
-    let info: sys::LinkInfo = sys::info(link.as_fd()).context(|| format!("inspect {}", path.display()))?;
-    // A netkit link shows the index of the pod's side, which is 0 once that is gone.
-    let is_ours = if info.kind == LINK_NETKIT { info.target as u32 != 0 } else { info.target == target.id };
-    Ok(is_ours.then_some(link))
+fn attach_filter(
+    clsact: &Clsact,
+    pins: &Pins,
+    name: &str,
+    program: BorrowedFd<'_>,
+    target: &Target,
+) -> Result<(), Error> {
+    /// Early, as tcx would be, but not the 1 that other software hard-codes.
+    const PRIORITY: usize = 20;
+    let (ifindex, what) = (target.fd_or_ifindex, || format!("attach {name} as a tc filter"));
+    match clsact.ensure_qdisc(ifindex) {
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
+            return Err(Error::IngressQdisc { name: link_name(ifindex) });
+        }
+        ensured => ensured.context(what)?,
+    }
+    let priority = PRIORITY + AT_L3_UPLINK.iter().position(|(prefix, ..)| name.starts_with(prefix)).unwrap_or(0);
+    let prog_id = sys::info::<sys::ProgInfo>(program).context(what)?.id;
+    let filter = Filter { ifindex, is_ingress: target.attach_type == TCX_INGRESS, priority: priority as u32, prog_id };
+    clsact.attach(filter, program).and_then(|()| filter.write(&pins.link(name))).context(what)
 }
 
-/// Replaces the program of a pinned link; `false` if there is no such link, or it is no longer
-/// attached to this target.
-fn replace(path: &Path, program: BorrowedFd<'_>, target: &Target) -> Result<bool, Error> {
-    let Some(link) = open(path, target)? else { return Ok(false) };
-    match sys::link_update(link.as_fd(), program) {
-        Ok(()) => Ok(true),
-        Err(error) if error.raw_os_error() == Some(libc::ENOLINK) => Ok(false),
-        Err(error) => Err(error).context(|| format!("replace the program of {}", path.display())),
+/// What a pin of a link or a filter says; `None` if there is no such pin.
+pub(crate) fn link_info(path: &Path) -> io::Result<Option<sys::LinkInfo>> {
+    let Some(Filter { ifindex, is_ingress, prog_id, .. }) = Filter::read(path) else {
+        return sys::open_pin(path)?.map(|link| sys::info(link.as_fd())).transpose();
+    };
+    let target = Target::link(ifindex, if is_ingress { TCX_INGRESS } else { TCX_EGRESS }).id;
+    Ok(Some(sys::LinkInfo { kind: LINK_CLSACT, prog_id, target, ..sys::LinkInfo::default() }))
+}
+
+/// Whether a pin's program is still attached to this target.
+fn is_attached(pins: &Pins, name: &str, target: &Target) -> Result<bool, Error> {
+    let (path, what) = (pins.link(name), || format!("inspect link {name}"));
+    Ok(match (link_info(&path).context(what)?, Filter::read(&path), &pins.clsact) {
+        // A netkit link shows the index of the pod's side, which is 0 once that is gone.
+        (Some(info), ..) if info.kind == LINK_NETKIT => info.target as u32 != 0,
+        (Some(info), None, _) => info.target == target.id,
+        (Some(info), Some(filter), Some(clsact)) => info.target == target.id && clsact.has(filter).context(what)?,
+        _ => false,
+    })
+}
+
+/// Replaces a pin's program; `false` if it is not attached to this target.
+fn replace(pins: &Pins, name: &str, program: BorrowedFd<'_>, target: &Target) -> Result<bool, Error> {
+    let (path, what) = (pins.link(name), || format!("replace the program of link {name}"));
+    if !is_attached(pins, name, target)? {
+        return Ok(false);
+    }
+    let replaced = match pins.clsact.as_ref().filter(|_| path.is_symlink()) {
+        Some(clsact) => attach_filter(clsact, pins, name, program, target),
+        None => sys::open_pin(&path)
+            .and_then(|link| sys::link_update(link.ok_or(io::ErrorKind::NotFound)?.as_fd(), program))
+            .context(what),
+    };
+    match replaced {
+        Err(Error::Sys { source, .. })
+            if matches!(source.raw_os_error(), Some(libc::ENOLINK | libc::ENODEV) | None) =>
+        {
+            Ok(false)
+        }
+        replaced => replaced.map(|()| true),
     }
 }
 
-/// Detaches a link's program and removes its pin, if there is one. Removing the pin is not enough:
-/// the kernel closes a link some time after its last pin is gone, and runs the program until then.
-pub(crate) fn detach(path: &Path) -> Result<(), Error> {
-    let what = || format!("detach {}", path.display());
-    let Some(link) = sys::open_pin(path).context(what)? else { return Ok(()) };
-    sys::link_detach(link.as_fd()).context(what)?;
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error).context(what),
+/// Detaches a program and removes its pin, if there is one. Removing the pin is not enough: the
+/// kernel closes a link some time after its last pin is gone, and runs the program until then.
+pub(crate) fn detach(pins: &Pins, name: &str) -> Result<(), Error> {
+    let path = pins.link(name);
+    let detached = match (Filter::read(&path), &pins.clsact) {
+        (Some(filter), Some(clsact)) => clsact.detach(filter),
+        (Some(filter), None) => Clsact::open().and_then(|clsact| clsact.detach(filter)),
+        (None, _) => sys::open_pin(&path).and_then(|link| link.map_or(Ok(()), |link| sys::link_detach(link.as_fd()))),
+    };
+    match detached.and_then(|()| fs::remove_file(&path)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(error).context(|| format!("detach {}", path.display()))
+        }
         _ => Ok(()),
     }
 }

@@ -5,14 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use aya::maps::{MapData, RingBuf};
-use skep_abi::{BackendKey, Be16, Ip, NAT_REVERSE, PROTO_TCP, PrefixKey, SOCK_COUNTED, SUSPECTS};
-use skep_logic::is_open;
+use skep_abi::{BackendKey, Be16, CT_COUNTED, CtKind, CtState, Ip, PROTO_TCP, PrefixKey, SOCK_COUNTED, SUSPECTS};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use crate::error::Context as _;
 use crate::events::{next_item, open_ring};
-use crate::explain::now_ns;
 use crate::stack::in_netns;
 use crate::{Datapath, Error, Inspector};
 
@@ -82,7 +80,7 @@ impl Datapath {
         ring.map(Suspects).map_err(|error| error.into_parts().1).context(|| "watch for suspect backends".to_owned())
     }
 
-    /// Corrects `CONNECTIONS`, which is too high after flows were evicted or have timed out, and
+    /// Corrects `CONNECTIONS`, which is off after an upgrade or while it was full, and
     /// deletes its unused entries. `count` is only called if there are entries.
     ///
     /// Connections come and go while they are counted. So only the part of an error that two calls
@@ -140,17 +138,17 @@ impl Inspector {
     /// # Errors
     /// The map cannot be read, or the kernel does not list its sockets.
     pub fn open_connections(&self, pods: &[PathBuf]) -> Result<OpenConnections, Error> {
-        let (mut open, now_ns) = (OpenConnections::new(), now_ns());
+        let mut open = OpenConnections::new();
         let mut add = |service, addr: Ip, port: Be16, is_counted: bool| {
             let open = open.entry(service).or_default().entry(SocketAddr::new(addr.into(), port.get())).or_default();
             (open.all, open.counted) = (open.all + 1, open.counted + u32::from(is_counted));
         };
-        for (key, flow) in self.maps.nat.dump()? {
-            let is_reply = key.dir == NAT_REVERSE && key.proto == PROTO_TCP && flow.service != 0;
-            if is_reply && flow.is_direct == 0 && is_open(&flow, now_ns) {
-                add(flow.service, key.src, key.src_port, flow.is_counted != 0);
+        self.visit_connections(|row, entry, _| {
+            let is_open = (CtState::SYN_SENT..=CtState::ESTABLISHED).contains(&row.status.state);
+            if entry.kind == CtKind::SERVICE && entry.to.proto == PROTO_TCP && is_open {
+                add(entry.service, entry.to.dst, entry.to.dst_port, row.status.flags & CT_COUNTED != 0);
             }
-        }
+        })?;
         let of_pods = pods.iter().filter_map(|netns| in_netns(netns, || self.translated_sockets()));
         for sockets in std::iter::once(self.translated_sockets()).chain(of_pods) {
             for origin in sockets? {

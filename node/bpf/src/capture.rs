@@ -14,9 +14,9 @@ use skep_abi::{
     Be16, CAPTURE, CAPTURE_FILTER, Capture, Metric, PACKETS, PacketHeader, SNAP_LEN_MAX, Stage, SvcKey, TcProgram,
 };
 
+use crate::clock::now_ns;
 use crate::error::Context as _;
 use crate::events::{event_time, open_ring};
-use crate::explain::now_ns;
 use crate::mapped::MappedRows;
 use crate::table::Table;
 use crate::{Error, Inspector};
@@ -100,11 +100,11 @@ impl PacketCapture {
 
     /// The number of packets that did not fit into the kernel's buffer.
     pub fn lost(&self) -> u64 {
-        self.settings.word(offset_of!(Capture, lost)).load(Ordering::Relaxed)
+        self.settings.word(0, offset_of!(Capture, lost)).load(Ordering::Relaxed)
     }
 
     fn set_end(&self, until_ns: u64) {
-        self.settings.word(offset_of!(Capture, until_ns)).store(until_ns, Ordering::Release);
+        self.settings.word(0, offset_of!(Capture, until_ns)).store(until_ns, Ordering::Release);
     }
 }
 

@@ -12,12 +12,13 @@ use std::time::{Duration, Instant};
 use nix::fcntl::Flock;
 use skep_abi::{
     ABI_VERSION, BACKENDS, Backend, CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_FOREIGN, CONFIG_MASQUERADE,
-    CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, Config, EP_EGRESS, EP_INGRESS, Ip, MAGLEV, MaglevRow, NAME_SERVICE, Name,
-    NameKey, OVERLAY_VNI, PROTO_UDP,
+    CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, CONNTRACK, Config, CtRow, EP_EGRESS, EP_INGRESS, Ip, MAGLEV, MaglevRow,
+    NAME_SERVICE, Name, NameKey, OVERLAY_VNI, PROTO_UDP, WRITES,
 };
 use skep_netmodel::{Change, RemoteSpec, ServiceSpec};
 use skep_tables::{Difference, Full, Limits, Plan, Tables};
 
+use crate::clsact::Clsact;
 use crate::error::Context as _;
 use crate::inspect::Inspector;
 use crate::load::Programs;
@@ -100,12 +101,17 @@ impl Datapath {
 
     pub(crate) fn start(options: &Options, load: impl FnOnce(&Pins) -> Result<Programs, Error>) -> Result<Self, Error> {
         probe::probe_host(&options.cgroup)?;
-        let pins = Pins::new(&options.pin_dir);
+        let mut pins = Pins::new(&options.pin_dir);
+        if options.prefers_clsact || !probe::has_tcx() {
+            pins.clsact = Some(Arc::new(Clsact::open().context(|| "open a netlink socket".to_owned())?));
+        }
         let lock = pins.ensure()?;
         let views = [TableSet::Services, TableSet::Remotes, TableSet::Policy];
         let migration =
             Migration::begin(&pins, &options.sizes, if options.foreign_pods { &views[..1] } else { &views })?;
         let programs = load(&pins)?;
+        // An earlier daemon may have been killed during a write.
+        MappedRows::open(&pins, &WRITES, true)?.store(0, &[0_u64]);
         let inspector = Inspector::open(&options.pin_dir)?;
         let attach_points = AttachPoints {
             cgroup: options.cgroup.clone(),
@@ -227,13 +233,16 @@ impl Datapath {
         endpoint::upsert(&self.inspect().maps, spec, flags)
     }
 
-    /// Removes a local pod with all its addresses; `false` if none was known.
+    /// Removes a local pod with all its addresses and connections; `false` if none was known.
     ///
     /// # Errors
     /// A map cannot be written.
     pub fn remove_endpoint(&self, addresses: &[IpAddr]) -> Result<bool, Error> {
-        let _one_at_a_time = self.state();
-        endpoint::remove(&self.inspect().maps, addresses)
+        let one_at_a_time = self.state();
+        let was_known = endpoint::remove(&self.inspect().maps, addresses)?;
+        drop(one_at_a_time);
+        addresses.iter().try_for_each(|address| self.sweep_connections(Some(*address)))?;
+        Ok(was_known)
     }
 
     /// Attaches the programs to the host side of a pod's veth. Idempotent.
@@ -314,20 +323,16 @@ impl Datapath {
     /// maps.
     pub(crate) fn complete(&self, tables: TableSet) -> Result<(), Error> {
         let mut state = self.state();
-        let Some(migration) = &mut state.migration else { return Ok(()) };
-        if !migration.fill(tables) {
-            return Ok(());
-        }
-        migration.copy_former(&self.pins)?;
-        // From now on, a new daemon adopts the new maps.
-        self.pins.forget_former()?;
-        self.attach_points.attach(&self.pins, &state.programs)?;
-        self.attach_points.attach_uplinks(&self.pins, &state)?;
-        attach::forget_others(&self.pins, &state.programs)?;
-        if let Some(migration) = state.migration.take() {
-            // Programs have written to the old maps until they were replaced.
-            migration.copy_former(&self.pins)?;
-        }
+        let is_filled = state.migration.as_mut().is_some_and(|migration| migration.fill(tables));
+        let Some(migration) = state.migration.as_ref().filter(|_| is_filled) else { return Ok(()) };
+        migration.switch(&self.pins, &state.programs, || {
+            // From now on, a new daemon adopts the new maps.
+            self.pins.forget_former()?;
+            self.attach_points.attach(&self.pins, &state.programs)?;
+            self.attach_points.attach_uplinks(&self.pins, &state)?;
+            attach::forget_others(&self.pins, &state.programs)
+        })?;
+        state.migration = None;
         tracing::info!(abi = ABI_VERSION, "replaced programs; new maps are in use");
         Ok(())
     }
@@ -525,7 +530,8 @@ fn write_config(inspector: &Inspector, options: &Options, attach_points: &Attach
         node_v4: first(&options.addresses, true),
         node_v6: first(&options.addresses, false),
         route_mtu_min: held.route_mtu_min,
-        pad: 0,
+        ct_rows: MappedRows::<CtRow>::open(&inspector.pins, &CONNTRACK, false)?.len(),
+        ct_timeouts: options.timeouts.0,
     };
     inspector.maps.config.put(&0, &config)?;
     Ok(config)

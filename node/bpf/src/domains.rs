@@ -10,7 +10,7 @@ use std::path::Path;
 
 use skep_abi::{DOMAINS, ENDPOINTS, Endpoint, Ip, NAME_POLICY, Name, RESOLVED, Resolved, ResolvedKey};
 
-use crate::flows::now_s;
+use crate::clock::now_s;
 use crate::pin::Pins;
 use crate::table::Table;
 use crate::{Error, Inspector};

@@ -1,10 +1,11 @@
 //! Endpoints: the local pods.
 
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use skep_abi::{EP_EXPOSED, EP_TRANSLATED, Endpoint, Ip, Mac, NAME_ENDPOINT, Name, NameKey, PodNetns};
+use skep_abi::{Endpoint, Ip, Mac, NAME_ENDPOINT, Name, NameKey, PodNetns};
 use skep_netmodel::ServiceTranslation;
 
 use crate::error::Context as _;
@@ -40,12 +41,11 @@ pub(crate) fn upsert(maps: &Maps, spec: &EndpointSpec, flags: u32) -> Result<u32
         Some((_, held)) => held.id,
         None => free_id(maps)?,
     };
-    // Flags that programs have set stay.
-    let noted = held.iter().fold(0, |all, (_, held)| all | held.flags & (EP_TRANSLATED | EP_EXPOSED));
     maps.names.put(&NameKey { kind: NAME_ENDPOINT, id }, &Name::new(&spec.pod))?;
     let netns = netlink::peer_netns(spec.ifindex).context(|| format!("inspect interface {}", spec.ifindex))?;
-    let (host_mac, pod_mac, flags) = (spec.host_mac, spec.pod_mac, flags | noted);
-    let endpoint = Endpoint { ifindex: spec.ifindex, id, host_mac, pod_mac, flags, netns };
+    let namespace = BuildHasherDefault::<DefaultHasher>::new().hash_one(spec.pod.split('/').next()) as u32;
+    let (host_mac, pod_mac) = (spec.host_mac, spec.pod_mac);
+    let endpoint = Endpoint { ifindex: spec.ifindex, id, host_mac, pod_mac, flags, netns, namespace };
     for key in &keys {
         maps.endpoints.put(key, &endpoint)?;
     }

@@ -2,10 +2,10 @@
 
 use aya::Pod;
 use skep_abi::{
-    AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, Backend, CONFIG, CONNECTIONS, CT, CT_CACHE, CT_SHARE, DOMAINS, EGRESS,
-    ENDPOINTS, FRAGMENTS, FragmentKey, FragmentPorts, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MaglevRow,
-    MapSpec, NAMES, NAT, NODE_ADDRS, POD_NETNS, POLICY, POLICY_STATE, POLICY_VERSION, RESOLVED, ROUTE_MTU, SOURCES,
-    SVC, TURNS, UDP_ORIGIN,
+    AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, Backend, CONFIG, CONNECTIONS, CONNTRACK, CT_INDEX, CtRow, CtState, DOMAINS,
+    EGRESS, ENDPOINTS, FRAGMENTS, FragmentKey, FragmentPorts, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS,
+    MaglevRow, MapSpec, NAMES, NODE_ADDRS, POD_NETNS, POLICY, POLICY_STATE, POLICY_VERSION, RESOLVED, ROUTE_MTU,
+    SOURCES, SVC, TURNS, UDP_ORIGIN,
 };
 use skep_tables::{MapEntry, Show};
 
@@ -32,7 +32,7 @@ impl Inspector {
             ENDPOINTS => list(spec, &maps.endpoints)?,
             POD_NETNS => list(spec, &maps.pod_netns)?,
             IPCACHE => list(spec, &maps.ipcache)?,
-            NAT => list(spec, &maps.nat)?,
+            CT_INDEX => list(spec, &maps.ct_index)?,
             NODE_ADDRS => list(spec, &maps.node_addresses)?,
             LINKS => list(spec, &maps.links)?,
             ROUTE_MTU => list(spec, &maps.route_mtus)?,
@@ -47,12 +47,11 @@ impl Inspector {
             DOMAINS => list(spec, &maps.domains)?,
             RESOLVED => list(spec, &maps.resolved)?,
             POLICY_STATE => list(spec, &maps.policy_state)?,
-            CT => list(spec, &maps.ct)?,
-            CT_SHARE => {
-                let used = maps.ct_share.dump()?.into_iter().filter(|(_, count)| *count > 0);
-                used.map(|(owner, count)| MapEntry::new(spec.name, &owner, &count)).collect()
+            CONNTRACK => {
+                let rows = (0u32..).zip(MappedRows::<CtRow>::open(&self.pins, spec, false)?.load(u32::MAX));
+                let used = rows.filter(|(_, row)| row.status.state != CtState::FREE);
+                return Ok(Some(used.map(|(number, row)| MapEntry::new(spec.name, &number, &row)).collect()));
             }
-            CT_CACHE => self.cached_flows()?.iter().map(|(key, ct)| MapEntry::new(spec.name, key, ct)).collect(),
             FRAGMENTS => list(spec, &Table::<FragmentKey, FragmentPorts>::new(self.pins.require_map(spec)?, *spec))?,
             BACKENDS => {
                 let rows = (0u32..).zip(MappedRows::<Backend>::open(&self.pins, spec, false)?.load(u32::MAX));

@@ -10,9 +10,7 @@ pub enum Error {
     #[error("the datapath needs root: CAP_BPF, CAP_NET_ADMIN and CAP_SYS_ADMIN")]
     NotRoot,
     /// The kernel lacks what the programs need.
-    #[error(
-        "kernel {release} lacks {feature}: install Linux 6.12 or newer (Debian 12 has it in bookworm-backports), and reboot"
-    )]
+    #[error("kernel {release} lacks {feature}: install Linux 6.1 or newer, and reboot")]
     KernelLacks {
         /// Release of the running kernel.
         release: String,
@@ -55,20 +53,14 @@ pub enum Error {
         /// The expected value.
         expected: u32,
     },
-    /// An embedded object cannot be loaded.
-    #[error("cannot load eBPF object {object}")]
-    Object {
-        /// Name of the object.
-        object: &'static str,
-        /// The cause.
-        #[source]
-        source: Box<aya::EbpfError>,
-    },
+    /// The embedded object cannot be loaded.
+    #[error("cannot load the eBPF object")]
+    Object(#[source] Box<aya::EbpfError>),
     /// The kernel rejects a program.
     #[error("kernel refused eBPF program {program}")]
     Program {
         /// Name of the program.
-        program: &'static str,
+        program: String,
         /// The cause, with the verifier's log.
         #[source]
         source: Box<aya::programs::ProgramError>,
@@ -95,6 +87,14 @@ pub enum Error {
         /// The errno.
         #[source]
         source: io::Error,
+    },
+    /// Without tcx, an interface needs the qdisc clsact, and has the older one in its place.
+    #[error(
+        "interface {name} has an ingress qdisc, where this kernel needs clsact: run `tc qdisc del dev {name} ingress` and add its filters to clsact, or boot Linux 6.6 or newer"
+    )]
+    IngressQdisc {
+        /// The interface's name.
+        name: String,
     },
     /// The caller is in another network namespace than the node.
     #[error("not in the node's network namespace: query the daemon, or enter it with `nsenter --net=…`")]

@@ -11,6 +11,7 @@ use skep_abi::{
     NAME_SERVICE, NameKey, WATCHES_MAX,
 };
 
+use crate::clock::now_ns;
 use crate::error::Context as _;
 use crate::pin::Pins;
 use crate::stats::port_name;
@@ -144,11 +145,7 @@ pub fn netns_cookies(paths: &[PathBuf]) -> Vec<Option<u64>> {
 
 /// The time of an event, by the clock that programs use.
 pub fn event_time(time_ns: u64) -> SystemTime {
-    let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the buffer is a valid timespec, which the call fills.
-    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut now) };
-    let now_ns = now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64;
     SystemTime::now()
-        .checked_sub(Duration::from_nanos(now_ns.saturating_sub(time_ns)))
+        .checked_sub(Duration::from_nanos(now_ns().saturating_sub(time_ns)))
         .unwrap_or(SystemTime::UNIX_EPOCH)
 }

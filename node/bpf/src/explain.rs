@@ -25,8 +25,6 @@ use crate::stack::{in_netns, is_listening, route};
 use crate::trial::Trial;
 use crate::{Error, Inspector};
 
-pub(crate) use self::socket::now_ns;
-
 /// A connection to explain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Question {

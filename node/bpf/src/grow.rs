@@ -1,7 +1,6 @@
 //! Growth of full maps.
 //!
-//! Only maps that the daemon alone writes can grow, because the copy must be complete. Other maps,
-//! like those of flows, evict old entries instead.
+//! Only maps that the daemon alone writes can grow, because the copy must be complete.
 
 use std::os::fd::{AsFd as _, BorrowedFd};
 
@@ -59,7 +58,7 @@ fn next_size(spec: &MapSpec, full: &Full) -> Option<u32> {
     (entries > full.capacity && entries >= full.needed).then_some(entries)
 }
 
-fn copy_rows<T: Pod>(pins: &Pins, spec: &MapSpec, into: BorrowedFd<'_>, entries: u32) -> Result<(), Error> {
+pub(crate) fn copy_rows<T: Pod>(pins: &Pins, spec: &MapSpec, into: BorrowedFd<'_>, entries: u32) -> Result<(), Error> {
     let rows = MappedRows::<T>::open(pins, spec, false)?.load(u32::MAX);
     MappedRows::new(into, spec, entries, true)?.store(0, &rows);
     Ok(())

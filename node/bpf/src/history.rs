@@ -11,8 +11,8 @@ use skep_abi::{
 };
 use skep_netmodel::{Connection, Observed, Owner};
 
+use crate::clock::now_ns;
 use crate::error::Context as _;
-use crate::explain::now_ns;
 use crate::sockets::tcp_connections;
 use crate::stack::in_netns;
 use crate::table::Table;
@@ -117,11 +117,11 @@ impl Inspector {
             sockets.extend(in_netns(netns, tcp_connections).transpose().context(what)?.unwrap_or_default());
         }
         let (mut backends, mut frontends) = (HashMap::new(), Vec::new());
-        for row in self.translations()?.into_iter().filter(|row| !row.service.is_empty()) {
+        for row in self.connections()?.into_iter().filter(|row| !row.service.is_empty()) {
             let [from, to] = row.before;
             if self.maps.endpoints.get(&from.ip().into())?.is_some() {
                 backends.insert(row.before, row.after[1]);
-            } else if has_node && row.state == "open" {
+            } else if has_node && matches!(row.state, "established" | "one-way" | "replied" | "stream" | "unreplied") {
                 frontends.push((from.ip(), to, row.proto));
             }
         }

@@ -10,10 +10,12 @@ use skep_abi::CONFIG_FOREIGN;
 use skep_tables::Difference;
 
 use crate::attach::{
-    AT_CGROUP, AT_L3_UPLINK, AT_OVERLAY, AT_POD, AT_UPLINK, AT_WIREGUARD, TCX_EGRESS, TCX_INGRESS, l3_links,
-    wireguard_links,
+    AT_CGROUP, AT_L3_UPLINK, AT_OVERLAY, AT_POD, AT_UPLINK, AT_WIREGUARD, TCX_EGRESS, TCX_INGRESS, l3_links, link_info,
+    link_name, wireguard_links,
 };
+use crate::clsact::Clsact;
 use crate::error::Context as _;
+use crate::probe::has_tcx;
 use crate::{Error, Inspector, sys};
 
 /// The programs that an interface should have: pin name prefix, program and attach type.
@@ -38,7 +40,12 @@ impl Inspector {
         let chain = AT_L3_UPLINK.iter().map(|(prefix, ..)| self.pinned_program(&format!("{prefix}{ifindex}")));
         let chain: Vec<u32> = chain.collect::<io::Result<_>>().context(what)?;
         let mut hook = Hook::default();
-        for id in sys::programs_at(ifindex, attach_type).context(what)? {
+        let ids = if self.pins.link(pin).is_symlink() || !has_tcx() {
+            Clsact::open().and_then(|clsact| clsact.programs(ifindex, attach_type == TCX_INGRESS))
+        } else {
+            sys::programs_at(ifindex, attach_type)
+        };
+        for id in ids.context(what)? {
             let Some(info) = program_info(id).context(what)? else { continue };
             if id == held {
                 hook.own = Some(info.tag);
@@ -54,8 +61,7 @@ impl Inspector {
 
     /// The ID of a pinned link's program; 0 if there is no such link.
     fn pinned_program(&self, pin: &str) -> io::Result<u32> {
-        let Some(link) = sys::open_pin(&self.pins.link(pin))? else { return Ok(0) };
-        Ok(sys::info::<sys::LinkInfo>(link.as_fd())?.prog_id)
+        Ok(link_info(&self.pins.link(pin))?.map_or(0, |link| link.prog_id))
     }
 
     /// Whether a socket program is attached.
@@ -116,7 +122,7 @@ impl Inspector {
                     hook => hook?,
                 };
                 let direction = if attach_type == TCX_INGRESS { "ingress" } else { "egress" };
-                let key = format!("tcx {direction} {place}");
+                let key = format!("tc {direction} {place}");
                 if hook.own.is_none() {
                     found.push(difference(key.clone(), program, ""));
                 }
@@ -141,7 +147,7 @@ impl Inspector {
 }
 
 /// `None` if the program was detached just now.
-fn program_info(id: u32) -> io::Result<Option<sys::ProgInfo>> {
+pub(crate) fn program_info(id: u32) -> io::Result<Option<sys::ProgInfo>> {
     match sys::program_by_id(id) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         opened => sys::info(opened?.as_fd()).map(Some),
@@ -152,12 +158,6 @@ fn program_info(id: u32) -> io::Result<Option<sys::ProgInfo>> {
 fn program_text(id: u32, info: &sys::ProgInfo) -> String {
     let name = info.name.split(|&byte| byte == 0).next().unwrap_or_default();
     format!("{} (id {id})", String::from_utf8_lossy(name))
-}
-
-/// Name of an interface in the calling thread's network namespace, or else its index.
-pub(crate) fn link_name(ifindex: u32) -> String {
-    let name = nix::net::if_::if_indextoname(ifindex).ok().and_then(|name| name.into_string().ok());
-    name.unwrap_or_else(|| format!("interface {ifindex}"))
 }
 
 /// Pin and attach type of a program on an interface.

@@ -10,19 +10,21 @@ use std::time::Duration;
 
 use skep_abi::{
     AFFINITY, ANNOUNCED, Affinity, AffinityKey, Announced, AnnouncedKey, BACKENDS, BLOCKS, BackendKey, BlockPrefix,
-    CONFIG, CONNECTIONS, CT, CT_CACHE, CT_SHARE, Config, Counter, Ct, CtBucket, CtKey, DOMAINS, EGRESS, ENDPOINTS,
-    Egress, Endpoint, FlowWatch, GENERATIONS, IDENTITIES, IPCACHE, Ip, LINKS, Link, MAGLEV, MAPS, METRICS, Mac,
-    MaglevRow, MapKind, MapSpec, Metric, NAME_ENDPOINT, NAME_SERVICE, NAMES, NAT, NODE_ADDRS, NODE_OWN, Name, NameKey,
-    NatFlow, NatKey, Origin, POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, Peer, PodNetns, PolicyEpoch,
-    PolicyPrefix, PolicyRow, PrefixKey, RESOLVED, ROUTE_MTU, Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey,
-    SOURCES, SVC, SVC_STATS, ServiceStats, SourcePrefix, Svc, SvcKey, TURNS, UDP_ORIGIN, UdpOriginKey, Versioned,
-    WATCHES,
+    CONFIG, CONNECTIONS, CONNTRACK, CT_INDEX, Config, Counter, CtEntry, DOMAINS, EGRESS, ENDPOINTS, Egress, Endpoint,
+    FlowWatch, IDENTITIES, IPCACHE, Ip, LINKS, Link, MAGLEV, MAPS, METRICS, Mac, MaglevRow, MapKind, MapSpec, Metric,
+    NAME_ENDPOINT, NAME_SERVICE, NAMES, NODE_ADDRS, NODE_OWN, Name, NameKey, Origin, POD_NETNS, POLICY, POLICY_HITS,
+    POLICY_STATE, POLICY_VERSION, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, RESOLVED, ROUTE_MTU,
+    Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, SOURCES, SVC, SVC_STATS, ServiceStats, SourcePrefix, Svc,
+    SvcKey, TURNS, Tuple, UDP_ORIGIN, UdpOriginKey, Versioned, WATCHES, WRITES,
 };
 use skep_netmodel::ServiceTranslation;
 use skep_tables::{Dump, ServiceRow, decode_frontends, decode_services};
 
-use crate::attach::{AT_NETKIT, LINK_CGROUP, LINK_NETKIT, LINK_TCX, LINK_XDP, TCX_EGRESS, TCX_INGRESS, find};
+use crate::attach::{
+    AT_NETKIT, LINK_CGROUP, LINK_CLSACT, LINK_NETKIT, LINK_TCX, LINK_XDP, TCX_EGRESS, TCX_INGRESS, find, link_info,
+};
 use crate::error::Context as _;
+use crate::hook::program_info;
 use crate::mapped::MappedRows;
 use crate::pin::Pins;
 use crate::table::{Table, possible_cpus};
@@ -38,7 +40,6 @@ pub(crate) struct Maps {
     pub(crate) endpoints: Table<Ip, Endpoint>,
     pub(crate) pod_netns: Table<u64, PodNetns>,
     pub(crate) ipcache: Table<PrefixKey, Remote>,
-    pub(crate) nat: Table<NatKey, NatFlow>,
     pub(crate) node_addresses: Table<Ip, u32>,
     pub(crate) links: Table<u32, Link>,
     pub(crate) route_mtus: Table<RoutePrefix, u32>,
@@ -53,9 +54,7 @@ pub(crate) struct Maps {
     pub(crate) domains: Table<Name, u32>,
     pub(crate) resolved: Table<ResolvedKey, Resolved>,
     pub(crate) policy_state: Table<u32, PolicyEpoch>,
-    pub(crate) ct: Table<CtKey, Ct>,
-    pub(crate) ct_cache: Table<u32, CtBucket>,
-    pub(crate) ct_share: Table<u32, u32>,
+    pub(crate) ct_index: Table<Tuple, CtEntry>,
     metrics: Table<u32, Counter>,
     pub(crate) udp_origin: Table<UdpOriginKey, Origin>,
     pub(crate) stats: Table<u32, ServiceStats>,
@@ -152,33 +151,30 @@ impl Inspector {
     /// A map is not pinned, or has another layout than this version.
     pub fn open(pin_dir: &Path) -> Result<Self, Error> {
         let pins = Pins::new(pin_dir);
-        let generations = Arc::new(MappedRows::open(&pins, &GENERATIONS, true)?);
+        let writes = Arc::new(MappedRows::open(&pins, &WRITES, true)?);
         let maps = Maps {
-            services: Table::new(pins.require_map(&SVC)?, SVC).cached(&generations),
+            services: Table::new(pins.require_map(&SVC)?, SVC).announced(&writes),
             connections: Table::new(pins.require_map(&CONNECTIONS)?, CONNECTIONS),
             turns: Table::new(pins.require_map(&TURNS)?, TURNS),
-            sources: Table::new(pins.require_map(&SOURCES)?, SOURCES).cached(&generations),
-            endpoints: Table::new(pins.require_map(&ENDPOINTS)?, ENDPOINTS).cached(&generations),
-            pod_netns: Table::new(pins.require_map(&POD_NETNS)?, POD_NETNS),
-            ipcache: Table::new(pins.require_map(&IPCACHE)?, IPCACHE).cached(&generations),
-            nat: Table::new(pins.require_map(&NAT)?, NAT).cached(&generations),
-            node_addresses: Table::new(pins.require_map(&NODE_ADDRS)?, NODE_ADDRS).cached(&generations),
-            links: Table::new(pins.require_map(&LINKS)?, LINKS).cached(&generations),
-            route_mtus: Table::new(pins.require_map(&ROUTE_MTU)?, ROUTE_MTU).cached(&generations),
-            announced: Table::new(pins.require_map(&ANNOUNCED)?, ANNOUNCED),
-            egress: Table::new(pins.require_map(&EGRESS)?, EGRESS).cached(&generations),
-            config: Table::new(pins.require_map(&CONFIG)?, CONFIG).cached(&generations),
+            sources: Table::new(pins.require_map(&SOURCES)?, SOURCES),
+            endpoints: Table::new(pins.require_map(&ENDPOINTS)?, ENDPOINTS).announced(&writes),
+            pod_netns: Table::new(pins.require_map(&POD_NETNS)?, POD_NETNS).announced(&writes),
+            ipcache: Table::new(pins.require_map(&IPCACHE)?, IPCACHE),
+            node_addresses: Table::new(pins.require_map(&NODE_ADDRS)?, NODE_ADDRS).announced(&writes),
+            links: Table::new(pins.require_map(&LINKS)?, LINKS).announced(&writes),
+            route_mtus: Table::new(pins.require_map(&ROUTE_MTU)?, ROUTE_MTU),
+            announced: Table::new(pins.require_map(&ANNOUNCED)?, ANNOUNCED).announced(&writes),
+            egress: Table::new(pins.require_map(&EGRESS)?, EGRESS).announced(&writes),
+            config: Table::new(pins.require_map(&CONFIG)?, CONFIG),
             names: Table::new(pins.require_map(&NAMES)?, NAMES),
-            identities: Table::new(pins.require_map(&IDENTITIES)?, IDENTITIES).cached(&generations),
-            blocks: Table::new(pins.require_map(&BLOCKS)?, BLOCKS).cached(&generations),
-            policy: Table::new(pins.require_map(&POLICY)?, POLICY).cached(&generations),
-            policy_version: Table::new(pins.require_map(&POLICY_VERSION)?, POLICY_VERSION).cached(&generations),
+            identities: Table::new(pins.require_map(&IDENTITIES)?, IDENTITIES).announced(&writes),
+            blocks: Table::new(pins.require_map(&BLOCKS)?, BLOCKS),
+            policy: Table::new(pins.require_map(&POLICY)?, POLICY),
+            policy_version: Table::new(pins.require_map(&POLICY_VERSION)?, POLICY_VERSION),
             domains: Table::new(pins.require_map(&DOMAINS)?, DOMAINS),
             resolved: Table::new(pins.require_map(&RESOLVED)?, RESOLVED),
-            policy_state: Table::new(pins.require_map(&POLICY_STATE)?, POLICY_STATE).cached(&generations),
-            ct: Table::new(pins.require_map(&CT)?, CT).cached(&generations),
-            ct_cache: Table::new(pins.require_map(&CT_CACHE)?, CT_CACHE).cached(&generations),
-            ct_share: Table::new(pins.require_map(&CT_SHARE)?, CT_SHARE),
+            policy_state: Table::new(pins.require_map(&POLICY_STATE)?, POLICY_STATE),
+            ct_index: Table::new(pins.require_map(&CT_INDEX)?, CT_INDEX),
             metrics: Table::new(pins.require_map(&METRICS)?, METRICS),
             udp_origin: Table::new(pins.require_map(&UDP_ORIGIN)?, UDP_ORIGIN),
             stats: Table::new(pins.require_map(&SVC_STATS)?, SVC_STATS),
@@ -301,10 +297,8 @@ impl Inspector {
         for name in self.pins.links()? {
             let path = self.pins.link(&name);
             let what = || format!("inspect {}", path.display());
-            let Some(link) = sys::open_pin(&path).context(what)? else { continue };
-            let link: sys::LinkInfo = sys::info(link.as_fd()).context(what)?;
-            let program = sys::program_by_id(link.prog_id).context(what)?;
-            rows.push(program_row(&name, &link, &sys::info(program.as_fd()).context(what)?));
+            let Some(link) = link_info(&path).context(what)? else { continue };
+            rows.extend(program_info(link.prog_id).context(what)?.map(|program| program_row(&name, &link, &program)));
         }
         Ok(rows)
     }
@@ -362,8 +356,7 @@ impl Inspector {
         let path = self.pins.link(link);
         let what = || format!("run {}", path.display());
         let missing = || io::Error::from(io::ErrorKind::NotFound);
-        let opened = sys::open_pin(&path).and_then(|link| link.ok_or_else(missing)).context(what)?;
-        let info: sys::LinkInfo = sys::info(opened.as_fd()).context(what)?;
+        let info = link_info(&path).and_then(|link| link.ok_or_else(missing)).context(what)?;
         let program = sys::program_by_id(info.prog_id).context(what)?;
         let mut context = sys::RunContext::default();
         if info.kind == LINK_XDP {
@@ -395,13 +388,6 @@ impl Inspector {
         Ok(names.map(|(key, name)| (key.id, name.as_str().to_owned())).collect())
     }
 
-    /// Flows in `CT_CACHE`.
-    pub(crate) fn cached_flows(&self) -> Result<Vec<(CtKey, Ct)>, Error> {
-        let rows = self.maps.ct_cache.dump()?;
-        let places = rows.iter().flat_map(|(_, row)| row.tags.into_iter().zip(row.keys.into_iter().zip(row.states)));
-        Ok(places.filter(|(tag, _)| *tag != 0).map(|(_, flow)| flow).collect())
-    }
-
     fn map_row(&self, spec: &MapSpec) -> Result<MapRow, Error> {
         let fd = self.pins.require_map(spec)?;
         let info: sys::MapInfo = sys::info(fd.as_fd()).context(|| format!("inspect map {}", spec.name))?;
@@ -427,10 +413,8 @@ impl Inspector {
             name if name == RESOLVED.name => Some(maps.resolved.dump()?.len()),
             name if name == SVC_STATS.name => Some(maps.stats.dump_per_cpu()?.len()),
             name if name == POLICY_HITS.name => Some(maps.policy_hits.dump_per_cpu()?.len()),
-            name if name == CT.name => Some(maps.ct.dump()?.len()),
+            name if name == CONNTRACK.name => Some(self.connection_counts()?.open as usize),
             name if name == AFFINITY.name => Some(maps.affinity.dump()?.len()),
-            name if name == CT_CACHE.name => Some(self.cached_flows()?.len()),
-            name if name == NAT.name => Some(maps.nat.dump()?.len()),
             name if name == IPCACHE.name => Some(maps.ipcache.dump()?.len()),
             name if name == BACKENDS.name => Some(self.rows_in_use(|frontend| (frontend.base, list_end(frontend)))?),
             name if name == MAGLEV.name => Some(self.rows_in_use(|frontend| (frontend.maglev, table_end(frontend)))?),
@@ -472,13 +456,14 @@ fn program_row(pin: &str, link: &sys::LinkInfo, info: &sys::ProgInfo) -> Program
     let name = info.name.split(|&byte| byte == 0).next().unwrap_or_default();
     let (attach, ifindex, cgroup_id) = match link.kind {
         LINK_CGROUP => (format!("cgroup {}", pin.trim_start_matches("cgroup_")), None, Some(link.target)),
-        LINK_TCX => {
+        LINK_TCX | LINK_CLSACT => {
             let direction = match (link.target >> 32) as u32 {
                 TCX_INGRESS => "ingress",
                 TCX_EGRESS => "egress",
                 _ => "unknown",
             };
-            (format!("tcx {direction}"), Some(link.target as u32), None)
+            let hook = if link.kind == LINK_TCX { "tcx" } else { "clsact" };
+            (format!("{hook} {direction}"), Some(link.target as u32), None)
         }
         LINK_NETKIT => ("netkit peer".to_owned(), find(&AT_NETKIT, pin).map(|(ifindex, ..)| ifindex), None),
         LINK_XDP => ("xdp".to_owned(), Some(link.target as u32), None),

@@ -16,10 +16,14 @@
 //! [`Datapath`].
 
 mod address;
+mod affinity;
 mod announce;
 mod attach;
 mod balance;
 mod capture;
+mod clock;
+mod clsact;
+mod conntrack;
 mod datapath;
 mod debug;
 mod domains;
@@ -28,7 +32,6 @@ mod entries;
 mod error;
 mod events;
 mod explain;
-mod flows;
 mod grow;
 mod history;
 mod hook;
@@ -50,14 +53,15 @@ mod stack;
 mod stats;
 mod sys;
 mod table;
-mod translation;
 mod trial;
 mod uplink;
 mod xdp;
 
+pub use affinity::AffinityRow;
 pub use announce::{Gateway, Memberships};
 pub use balance::{Drift, Location, Open, OpenConnections, Suspects};
 pub use capture::{CapturedPacket, PacketCapture};
+pub use conntrack::{ConnectionCounts, ConnectionRow};
 pub use datapath::{Applied, Datapath};
 pub use debug::DebugLines;
 pub use domains::{DomainRecorder, ResolvedRow};
@@ -65,9 +69,8 @@ pub use endpoint::EndpointSpec;
 pub use error::Error;
 pub use events::{FlowEvents, event_time, netns_cookies};
 pub use explain::{Explainer, Explanation, Outcome, Question, Step, Surroundings, Verdict};
-pub use flows::{Sweep, Swept};
 pub use inspect::{CounterRow, EndpointRow, Inspector, MapRow, ProgramRow};
-pub use options::{Options, Sizes};
+pub use options::{Options, Sizes, Timeouts};
 pub use pin::{detach_all, pin_dir};
 pub use probe::probe_kernel;
 pub use reconnect::reconnect_udp_sockets;
@@ -79,6 +82,5 @@ pub use skep_abi::{
 pub use sockets::{RemovedBackend, UdpSocketId};
 pub use stack::NeighbourRow;
 pub use stats::ServiceStatsRow;
-pub use translation::{AffinityRow, TranslationRow};
 pub use uplink::LinkSpec;
 pub use xdp::Xdp;

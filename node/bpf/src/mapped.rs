@@ -83,12 +83,12 @@ impl<T: Pod> MappedRows<T> {
 }
 
 impl<T> MappedRows<T> {
-    /// A 64-bit word of the first row, by its offset in bytes. Programs may write it too.
-    pub(crate) fn word(&self, offset: usize) -> &AtomicU64 {
-        assert!(offset.is_multiple_of(8) && offset < size_of::<T>(), "the offset is that of a field");
+    /// A 64-bit word of a row, by its offset in bytes. Programs may write it too.
+    pub(crate) fn word(&self, row: u32, offset: usize) -> &AtomicU64 {
+        assert!(row < self.len && offset.is_multiple_of(8) && offset < size_of::<T>(), "the offset is that of a field");
         // SAFETY: the word is within the mapping, which is aligned to a page and outlives the
         // reference.
-        unsafe { AtomicU64::from_ptr(self.rows.as_ptr().byte_add(offset).cast()) }
+        unsafe { AtomicU64::from_ptr(self.rows.as_ptr().add(row as usize).byte_add(offset).cast()) }
     }
 }
 

@@ -4,44 +4,45 @@
 //! `former/`, until the daemon has written everything once. Then all programs are replaced. Ids,
 //! and entries that programs write, are copied.
 
+mod connections;
+
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
 use std::{fs, io};
 
 use skep_abi::{
-    ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CONNECTIONS, CT, CT_CACHE, CT_SHARE, DOMAINS, EGRESS, FRAGMENTS, LOGS,
-    MAPS, METRICS, MapKind, MapSpec, NAMES, NAT, POLICY_HITS, POLICY_STATE, RECENT, RESOLVED, SOCK_ORIGIN, SVC_STATS,
-    UDP_ORIGIN,
+    ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CONNECTIONS, CONNTRACK, CT_COUNTS, CT_INDEX, DOMAINS, EGRESS, LOGS, MAPS,
+    METRICS, MapKind, MapSpec, NAMES, POLICY_HITS, POLICY_STATE, RECENT, RESOLVED, SOCK_ORIGIN, SVC_STATS, UDP_ORIGIN,
 };
 
+use self::connections::FormerTable;
 use crate::error::Context as _;
+use crate::load::Programs;
 use crate::options::Sizes;
 use crate::pin::{Pins, difference, is_fixed};
 use crate::{Error, sys};
 
 /// Maps that are kept, and the consequence if one cannot be.
-const KEPT: [(MapSpec, &str); 20] = [
+const KEPT: [(MapSpec, &str); 15] = [
     (RECENT, "the flow history is lost"),
     (NAMES, "services and pods get new ids"),
     (POLICY_STATE, "open connections are evaluated again at the next change of policy"),
     (DOMAINS, "answers briefly allow no address"),
     (RESOLVED, "pods must resolve the domain names of their policies again"),
-    (NAT, "external connections break"),
-    (CT, "replies on open connections of policy-enforced pods may be dropped"),
-    (CT_CACHE, "recent connections of policy-enforced pods may break"),
-    (CT_SHARE, "per-pod conntrack entries are recounted"),
     (CONNECTIONS, "least connections misses open connections for a while"),
     (AFFINITY, "clients may get another backend"),
     (SOCK_ORIGIN, "open sockets show the address of their backend"),
     (UDP_ORIGIN, "open sockets may show the address of their backend"),
     (ANNOUNCED, "ARP and NDP requests briefly go unanswered"),
     (EGRESS, "pods briefly use their node's address instead of their egress IP"),
-    (FRAGMENTS, "some fragmented datagrams are lost"),
     (METRICS, "counters start at 0"),
     (SVC_STATS, "service stats start at 0"),
     (POLICY_HITS, "policy hit counters start at 0"),
     (LOGS, "debug lines are lost"),
 ];
+
+/// The maps of the connection table, which are kept or replaced together.
+const TABLE: [MapSpec; 3] = [CONNTRACK, CT_INDEX, CT_COUNTS];
 
 /// Tables that the daemon fills from its view of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +59,8 @@ pub(crate) struct Migration {
     awaited: Vec<TableSet>,
     /// Old maps whose entries must be copied.
     former: Vec<(MapSpec, OwnedFd)>,
+    /// The old connection table, unless the new programs share it.
+    connections: Option<FormerTable>,
 }
 
 impl Migration {
@@ -68,18 +71,20 @@ impl Migration {
         // ones.
         pins.restore_former()?;
         rename_pins(pins)?;
-        if !is_outdated(pins)? {
+        let keeps_table = has_table(pins, sizes);
+        if pins.links()?.is_empty() || (keeps_table && !is_outdated(pins)?) {
             return Ok(None);
         }
         pins.set_aside()?;
-        let mut migration = Self { awaited: awaited.to_vec(), former: Vec::new() };
-        for spec in &MAPS {
+        let connections = if keeps_table { None } else { Some(FormerTable::open(pins)?) };
+        let mut migration = Self { awaited: awaited.to_vec(), former: Vec::new(), connections };
+        for spec in MAPS.iter().filter(|spec| keeps_table || !TABLE.contains(spec)) {
             let path = pins.former(spec);
             let what = || format!("keep map {}", path.display());
             let Some(map) = sys::open_pin(&path).context(what)? else { continue };
             let info: sys::MapInfo = sys::info(map.as_fd()).context(what)?;
             let kept = KEPT.iter().find(|(kept, _)| kept.name == spec.name);
-            if kept.is_some() && difference(&info, spec).is_none() {
+            if (kept.is_some() || TABLE.contains(spec)) && difference(&info, spec).is_none() {
                 // A pool tells by the number of links that the map is in use.
                 std::fs::hard_link(&path, pins.map(spec)).context(what)?;
                 continue;
@@ -110,8 +115,24 @@ impl Migration {
         self.awaited.is_empty()
     }
 
+    /// Carries over what programs have written, around the replacement of the programs by `attach`.
+    pub(crate) fn switch(
+        &self,
+        pins: &Pins,
+        programs: &Programs,
+        attach: impl FnOnce() -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        self.copy_former(pins)?;
+        match &self.connections {
+            Some(table) => table.hand_over(pins, programs, attach)?,
+            None => attach()?,
+        }
+        // Programs have written to the old maps until they were replaced.
+        self.copy_former(pins)
+    }
+
     /// Copies the entries of old maps that the new ones do not have.
-    pub(crate) fn copy_former(&self, pins: &Pins) -> Result<(), Error> {
+    fn copy_former(&self, pins: &Pins) -> Result<(), Error> {
         for (spec, former) in &self.former {
             let what = || format!("copy map {}", spec.name);
             let info: sys::MapInfo = sys::info(former.as_fd()).context(what)?;
@@ -129,7 +150,6 @@ impl Migration {
 
 /// Renames pins that earlier versions named differently.
 fn rename_pins(pins: &Pins) -> Result<(), Error> {
-    rename(&pins.map(&CT_CACHE).with_file_name("CT_BRIEF"), &pins.map(&CT_CACHE))?;
     rename(&pins.map(&SVC_STATS).with_file_name("FIGURES"), &pins.map(&SVC_STATS))?;
     for name in pins.links()? {
         if let Some(ifindex) = name.strip_prefix("edge_") {
@@ -148,12 +168,17 @@ fn rename(from: &Path, to: &Path) -> Result<(), Error> {
     }
 }
 
+/// Whether the pinned connection table has this version's layout, and the wanted size.
+fn has_table(pins: &Pins, sizes: &Sizes) -> bool {
+    TABLE.iter().all(|spec| {
+        let info = pins.require_map(spec).ok().and_then(|map| sys::info::<sys::MapInfo>(map.as_fd()).ok());
+        info.is_some_and(|info| info.max_entries == sizes.of(spec))
+    })
+}
+
 /// Whether the programs use maps of another version: by the version in `CONFIG`, because a layout
 /// differs, or because a map is missing.
 fn is_outdated(pins: &Pins) -> Result<bool, Error> {
-    if pins.links()?.is_empty() {
-        return Ok(false);
-    }
     if held_version(pins)?.is_some_and(|held| held != ABI_VERSION) {
         return Ok(true);
     }

@@ -3,8 +3,11 @@
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use skep_abi::{BACKENDS, IPCACHE, MapSpec, NAMES, NAT, SVC};
+use skep_abi::{
+    AFFINITY, BACKENDS, CONNTRACK, CT_INDEX, CT_TICK_BITS, CtState, CtTimeouts, IPCACHE, MapSpec, SVC, UDP_ORIGIN,
+};
 
 use crate::Xdp;
 
@@ -35,6 +38,61 @@ pub struct Options {
     pub node_ports: RangeInclusive<u16>,
     /// Sizes of new maps. Adopted maps keep theirs, and most of them grow when they are full.
     pub sizes: Sizes,
+    /// Idle timeouts of tracked connections.
+    pub timeouts: Timeouts,
+    /// Whether to attach with clsact although the kernel has tcx.
+    pub prefers_clsact: bool,
+}
+
+/// Each timeout's name in netfilter, its states, and its default in seconds. `tcp-close-wait` is
+/// that of kube-proxy, because netfilter's minute breaks half-closed connections.
+const TIMEOUTS: [(&str, &[CtState], u64); 13] = [
+    ("tcp-syn-sent", &[CtState::SYN_SENT], 120),
+    ("tcp-syn-recv", &[CtState::SYN_RECV], 60),
+    ("tcp-established", &[CtState::ESTABLISHED, CtState::ONE_WAY], 432_000),
+    ("tcp-unacknowledged", &[CtState::UNACKNOWLEDGED], 300),
+    ("tcp-fin-wait", &[CtState::FIN_WAIT], 120),
+    ("tcp-close-wait", &[CtState::CLOSE_WAIT], 3_600),
+    ("tcp-last-ack", &[CtState::LAST_ACK], 30),
+    ("tcp-time-wait", &[CtState::TIME_WAIT], 120),
+    ("tcp-close", &[CtState::CLOSE], 10),
+    ("udp", &[CtState::UNREPLIED, CtState::REPLIED], 30),
+    ("udp-stream", &[CtState::STREAM], 120),
+    ("icmp", &[CtState::ICMP], 30),
+    ("generic", &[CtState::GENERIC], 600),
+];
+
+/// Idle timeouts of tracked connections, by state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timeouts(pub(crate) CtTimeouts);
+
+impl Timeouts {
+    /// Changes one timeout, such as `udp-stream`.
+    ///
+    /// # Errors
+    /// The name is unknown, or the timeout is not from a second to a year.
+    pub fn with(mut self, name: &str, timeout: Duration) -> Result<Self, String> {
+        let Some((_, states, _)) = TIMEOUTS.iter().find(|(known, ..)| *known == name) else {
+            return Err(format!(
+                "unknown state {name:?}: expected one of {}",
+                TIMEOUTS.map(|(name, ..)| name).join(", ")
+            ));
+        };
+        if !(Duration::from_secs(1)..=Duration::from_hours(8_760)).contains(&timeout) {
+            return Err(format!("invalid timeout for {name}: expected 1s to 8760h"));
+        }
+        for state in *states {
+            self.0[usize::from(state.0)] = timeout.as_nanos().div_ceil(1 << CT_TICK_BITS) as u32;
+        }
+        Ok(self)
+    }
+}
+
+impl Default for Timeouts {
+    fn default() -> Self {
+        let set = |all: Self, (name, _, seconds)| all.with(name, Duration::from_secs(seconds));
+        TIMEOUTS.into_iter().try_fold(Self(CtTimeouts::default()), set).expect("the defaults are valid")
+    }
 }
 
 /// Sizes of the maps that grow with the cluster, in entries.
@@ -44,8 +102,8 @@ pub struct Sizes {
     pub services: u32,
     /// Backends of all services.
     pub backends: u32,
-    /// Translated flows, both directions counted.
-    pub flows: u32,
+    /// Tracked connections. A table of another size is replaced, and keeps its connections.
+    pub connections: u32,
     /// Prefixes of the cluster: each node's pods and addresses.
     pub prefixes: u32,
 }
@@ -69,13 +127,16 @@ impl Options {
             xdp: Xdp::default(),
             node_ports: 30_000..=32_767,
             sizes: Sizes::default(),
+            timeouts: Timeouts::default(),
+            prefers_clsact: false,
         }
     }
 }
 
 impl Default for Sizes {
     fn default() -> Self {
-        Self { services: SVC.entries, backends: BACKENDS.entries, flows: NAT.entries, prefixes: IPCACHE.entries }
+        let connections = connections_for(nix::sys::sysinfo::sysinfo().map_or(0, |info| info.ram_total()));
+        Self { services: SVC.entries, backends: BACKENDS.entries, connections, prefixes: IPCACHE.entries }
     }
 }
 
@@ -85,10 +146,23 @@ impl Sizes {
         match spec.name {
             name if name == SVC.name => self.services,
             name if name == BACKENDS.name => self.backends,
-            name if name == NAT.name => self.flows,
+            name if name == CONNTRACK.name => self.connections,
+            name if name == CT_INDEX.name => self.connections.saturating_mul(2),
+            name if name == AFFINITY.name || name == UDP_ORIGIN.name => {
+                spec.entries * self.connections.div_ceil(CONNTRACK.entries)
+            }
             name if name == IPCACHE.name => self.prefixes,
-            name if name == NAMES.name => self.services.saturating_mul(2).max(spec.entries),
             _ => spec.entries,
         }
+    }
+}
+
+/// The default size of the connection table. Full, it takes about 450 bytes for each connection.
+fn connections_for(memory_bytes: u64) -> u32 {
+    match memory_bytes >> 30 {
+        0..2 => CONNTRACK.entries / 4,
+        2..48 => CONNTRACK.entries,
+        48..96 => CONNTRACK.entries * 2,
+        _ => CONNTRACK.entries * 4,
     }
 }

@@ -4,11 +4,13 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use nix::fcntl::{Flock, FlockArg};
 use nix::mount::{MsFlags, mount};
 use skep_abi::MapSpec;
 
+use crate::clsact::Clsact;
 use crate::error::Context as _;
 use crate::probe::is_bpffs;
 use crate::{Error, attach, sys};
@@ -32,11 +34,13 @@ pub(crate) const TRIALS: &str = "trials";
 #[derive(Clone, Debug)]
 pub(crate) struct Pins {
     dir: PathBuf,
+    /// Set for the daemon, if it attaches tc programs as filters.
+    pub(crate) clsact: Option<Arc<Clsact>>,
 }
 
 impl Pins {
     pub(crate) fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_owned() }
+        Self { dir: dir.to_owned(), clsact: None }
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -179,7 +183,7 @@ fn remove_dir(path: &Path) -> Result<(), Error> {
 }
 
 /// Removes the datapath of a node that has no daemon: detaches its programs and frees its maps.
-/// Succeeds if there is none.
+/// Succeeds if there is none. Without tcx, call it in the node's network namespace.
 ///
 /// # Errors
 /// A pin cannot be removed, or a daemon serves the node.
@@ -192,7 +196,7 @@ pub fn detach_all(pin_dir: &Path) -> Result<(), Error> {
         .map_err(|(_, _)| Error::Busy { path: pin_dir.to_owned() })?;
     let pins = Pins::new(pin_dir);
     // A daemon that was killed at its start may have no such directory.
-    pins.links().unwrap_or_default().iter().try_for_each(|name| attach::detach(&pins.link(name)))?;
+    pins.links().unwrap_or_default().iter().try_for_each(|name| attach::detach(&pins, name))?;
     for sub in ["links", MAPS, FORMER, TRIALS] {
         remove_dir(&pin_dir.join(sub))?;
     }

@@ -14,17 +14,17 @@ use skep_abi::{
 };
 use skep_netmodel::{PolicyDelta, PolicyState, ServiceSpec};
 use skep_tables::{
-    Difference, FlowEntry, IdentityEntry, PolicyDump, PolicyEntry, PolicyPlan, decode_flow, decode_identities,
-    decode_policy, fits, rule_text, verify_node_addresses, verify_policy, verify_services,
+    Difference, IdentityEntry, PolicyDump, PolicyEntry, PolicyPlan, decode_identities, decode_policy, fits, rule_text,
+    verify_node_addresses, verify_policy, verify_services,
 };
 
+use crate::clock::now_s;
 use crate::datapath::State;
-use crate::flows::now_s;
 use crate::inspect::Maps;
 use crate::migrate::TableSet;
 use crate::{Applied, Datapath, Error, Inspector};
 
-/// The flags that policies set. Programs set others.
+/// The flags that policies set.
 const ENFORCED: u32 = EP_INGRESS | EP_EGRESS;
 
 impl Datapath {
@@ -92,20 +92,6 @@ impl Inspector {
     /// A map cannot be read.
     pub fn identities(&self) -> Result<Vec<IdentityEntry>, Error> {
         Ok(decode_identities(&self.policy_dump()?))
-    }
-
-    /// Tracked flows.
-    ///
-    /// # Errors
-    /// A map cannot be read.
-    pub fn flows(&self) -> Result<Vec<FlowEntry>, Error> {
-        let now_s = now_s();
-        let cached = self.cached_flows()?.into_iter().map(|flow| (flow, false));
-        let all = cached.chain(self.maps.ct.dump()?.into_iter().map(|flow| (flow, true)));
-        let mut flows: Vec<FlowEntry> =
-            all.filter_map(|((key, ct), in_ct)| decode_flow(&key, &ct, in_ct, now_s)).collect();
-        flows.sort_by_key(|flow| (flow.source, flow.destination, flow.destination_port, flow.source_port));
-        Ok(flows)
     }
 
     /// Differences between the policy tables and a state.
@@ -247,7 +233,7 @@ fn write(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<(), Error>
     }
     if plan.changes() > 0 || is_unsettled {
         let held = maps.policy_state.get(&0)?.unwrap_or_default();
-        // The seed never changes, because flow lookups depend on it.
+        // The seed never changes, because counters are found by it.
         let seed = if held.seed == 0 { RandomState::new().hash_one(()) as u32 | 1 } else { held.seed };
         maps.policy_state.put(&0, &PolicyEpoch { generation: held.generation.wrapping_add(1), seed })?;
     }

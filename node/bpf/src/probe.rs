@@ -33,14 +33,17 @@ pub fn probe_kernel() -> Result<(), Error> {
         let uname = nix::sys::utsname::uname().context(|| "read the kernel's release".to_owned())?;
         Err(Error::KernelLacks { release: uname.release().to_string_lossy().into_owned(), feature })
     };
-    match sys::programs_at(LOOPBACK_IFINDEX, TCX_INGRESS) {
-        Err(error) if error.raw_os_error() == Some(libc::ENOSYS) => return lacks("bpf(2)"),
-        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => return lacks("tcx"),
-        queried => queried.context(|| "query the programs of the loopback interface".to_owned())?,
-    };
+    if sys::programs_at(LOOPBACK_IFINDEX, TCX_INGRESS).is_err_and(|error| error.raw_os_error() == Some(libc::ENOSYS)) {
+        return lacks("bpf(2)");
+    }
     // If a probe itself fails, loading the programs gives the better error.
     let missing = HELPERS.iter().find(|(_, kind, helper)| matches!(is_helper_supported(*kind, *helper), Ok(false)));
     missing.map_or(Ok(()), |(feature, ..)| lacks(feature))
+}
+
+/// Whether the kernel has tcx, which came with Linux 6.6.
+pub(crate) fn has_tcx() -> bool {
+    sys::programs_at(LOOPBACK_IFINDEX, TCX_INGRESS).is_ok()
 }
 
 /// Checks user, kernel and cgroup hierarchy.

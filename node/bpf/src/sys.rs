@@ -2,7 +2,7 @@
 
 use std::ffi::CString;
 use std::io;
-use std::os::fd::{AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::Duration;
@@ -86,11 +86,11 @@ pub(crate) struct LinkInfo {
     pub(crate) kind: u32,
     pub(crate) id: u32,
     pub(crate) prog_id: u32,
-    pad: u32,
+    pub(crate) pad: u32,
     /// Cgroup id, or interface index (low half) and attach type (high half).
     pub(crate) target: u64,
     pub(crate) attach_type: u32,
-    pad2: u32,
+    pub(crate) pad2: u32,
 }
 
 /// `bpf_prog_info` up to the number of verified instructions.
@@ -166,8 +166,8 @@ pub(crate) fn lookup<K>(map: BorrowedFd<'_>, key: &K, value: &mut [u8]) -> io::R
 }
 
 /// Writes one element.
-pub(crate) fn update<K, V>(map: BorrowedFd<'_>, key: &K, value: &V) -> io::Result<()> {
-    let mut attr = element(map, key, std::ptr::from_ref(value) as u64);
+pub(crate) fn update<K, V: ?Sized>(map: BorrowedFd<'_>, key: &K, value: &V) -> io::Result<()> {
+    let mut attr = element(map, key, std::ptr::from_ref(value).cast::<u8>() as u64);
     bpf(MAP_UPDATE_ELEM, &mut attr).map(drop)
 }
 
@@ -484,9 +484,11 @@ pub(crate) fn link_detach(link: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// Waits for an RCU grace period, after which all currently running programs have finished.
+/// An update of a map of maps does that, also with `nohz_full`, where `membarrier` fails.
 pub(crate) fn grace_period() -> io::Result<()> {
-    const CMD_GLOBAL: i32 = 1;
-    // SAFETY: the call takes no pointer.
-    let ret = unsafe { libc::syscall(libc::SYS_membarrier, CMD_GLOBAL, 0, 0) };
-    if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    const ARRAY: u32 = 2;
+    const ARRAY_OF_MAPS: u32 = 12;
+    let inner = bpf(MAP_CREATE, &mut [ARRAY, 4, 4, 1]).map(owned)?;
+    let outer = bpf(MAP_CREATE, &mut [ARRAY_OF_MAPS, 4, 4, 1, 0, raw(inner.as_fd())]).map(owned)?;
+    update(outer.as_fd(), &0_u32, &raw(inner.as_fd()))
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use aya::Pod;
-use skep_abi::MapSpec;
+use skep_abi::{MapSpec, Sealed};
 use skep_tables::Full;
 
 use crate::error::Context as _;
@@ -17,13 +17,13 @@ use crate::{Error, sys};
 /// Elements per call when a whole map is read.
 const BATCH: usize = 4096;
 
-/// A map with keys `K` and values `V`.
+/// A map with keys `K` and values `V`. Seals are added and removed here (ADR 328).
 #[derive(Debug)]
 pub(crate) struct Table<K, V> {
     fd: OwnedFd,
     spec: MapSpec,
-    /// `GENERATIONS`, if programs cache decisions that depend on this map.
-    generations: Option<Arc<MappedRows<u64>>>,
+    /// `WRITES`, if programs read the map while its entries are replaced.
+    writes: Option<Arc<MappedRows<u64>>>,
     types: PhantomData<(K, V)>,
 }
 
@@ -31,21 +31,14 @@ impl<K: Pod + Default, V: Pod + Default> Table<K, V> {
     /// The descriptor's map must have the layout of `spec`.
     pub(crate) fn new(fd: OwnedFd, spec: MapSpec) -> Self {
         assert!(size_of::<K>() == spec.key_size as usize, "the key type matches the spec");
-        assert!(size_of::<V>() == spec.value_size as usize, "the value type matches the spec");
-        Self { fd, spec, generations: None, types: PhantomData }
+        let value_size = if spec.is_sealed { size_of::<Sealed<V>>() } else { size_of::<V>() };
+        assert!(value_size == spec.value_size as usize, "the value type matches the spec");
+        Self { fd, spec, writes: None, types: PhantomData }
     }
 
-    /// Makes each write end all entries of the programs' flow caches.
-    pub(crate) fn cached(self, generations: &Arc<MappedRows<u64>>) -> Self {
-        Self { generations: Some(Arc::clone(generations)), ..self }
-    }
-
-    /// Passes on the result of a write. A batch that failed may be partly written.
-    fn written<T>(&self, result: T) -> T {
-        if let Some(generations) = &self.generations {
-            generations.word(0).fetch_add(1, Ordering::SeqCst);
-        }
-        result
+    /// Announces each write in `WRITES`, so that programs repeat the lookups that it makes miss.
+    pub(crate) fn announced(self, writes: &Arc<MappedRows<u64>>) -> Self {
+        Self { writes: Some(Arc::clone(writes)), ..self }
     }
 
     pub(crate) fn info(&self) -> Result<sys::MapInfo, Error> {
@@ -53,28 +46,57 @@ impl<K: Pod + Default, V: Pod + Default> Table<K, V> {
     }
 
     pub(crate) fn get(&self, key: &K) -> Result<Option<V>, Error> {
-        let mut value = V::default();
-        // SAFETY: `V` is plain old data with the map's value size, and any bytes are a valid value.
-        let bytes = unsafe { std::slice::from_raw_parts_mut(std::ptr::from_mut(&mut value).cast(), size_of::<V>()) };
-        let found = sys::lookup(self.fd.as_fd(), key, bytes).context(|| self.what("read"))?;
-        Ok(found.then_some(value))
+        const READS_MAX: usize = 3;
+        let mut element = Sealed::<V>::default();
+        for _ in 0..READS_MAX {
+            // SAFETY: the element begins with the map's value, and any bytes are valid for it.
+            let bytes =
+                unsafe { std::slice::from_raw_parts_mut((&raw mut element).cast(), self.spec.value_size as usize) };
+            if !sys::lookup(self.fd.as_fd(), key, bytes).context(|| self.what("read"))? {
+                return Ok(None);
+            }
+            if element.seal == [0; 2] || element.seal == Self::sealed(key, element.value).seal {
+                break;
+            }
+        }
+        Ok(Some(element.value))
     }
 
     pub(crate) fn put(&self, key: &K, value: &V) -> Result<(), Error> {
-        self.written(sys::update(self.fd.as_fd(), key, value)).or_else(|error| self.refused(error))
+        if self.spec.is_sealed {
+            return self.put_all(&[(*key, *value)]);
+        }
+        sys::update(self.fd.as_fd(), key, value).or_else(|error| self.refused(error))
     }
 
     pub(crate) fn delete(&self, key: &K) -> Result<bool, Error> {
-        self.written(sys::delete(self.fd.as_fd(), key)).context(|| self.what("delete from"))
+        sys::delete(self.fd.as_fd(), key).context(|| self.what("delete from"))
     }
 
     pub(crate) fn put_all(&self, elements: &[(K, V)]) -> Result<(), Error> {
         let (keys, values): (Vec<K>, Vec<V>) = elements.iter().copied().unzip();
-        self.written(sys::update_batch(self.fd.as_fd(), &keys, &values)).or_else(|error| self.refused(error))
+        if !self.spec.is_sealed {
+            return sys::update_batch(self.fd.as_fd(), &keys, &values).or_else(|error| self.refused(error));
+        }
+        let sealed: Vec<_> = keys.iter().zip(values).map(|(key, value)| Self::sealed(key, value)).collect();
+        let announce =
+            |change| self.writes.as_ref().map(|writes| writes.word(0, 0).fetch_add(change, Ordering::SeqCst));
+        announce(1 << 32 | 1);
+        let written = sys::update_batch(self.fd.as_fd(), &keys, &sealed);
+        announce(1_u64.wrapping_neg());
+        written.or_else(|error| self.refused(error))
     }
 
     pub(crate) fn delete_all(&self, keys: &[K]) -> Result<(), Error> {
-        self.written(sys::delete_batch(self.fd.as_fd(), keys)).context(|| self.what("delete from"))
+        sys::delete_batch(self.fd.as_fd(), keys).context(|| self.what("delete from"))
+    }
+
+    fn sealed(key: &K, value: V) -> Sealed<V> {
+        assert!(align_of::<K>() >= 4 && align_of::<V>() >= 4, "the map is sealed");
+        let mut element = Sealed { value, seal: [0; 2] };
+        // SAFETY: the alignment was checked, and plain old data has no padding.
+        unsafe { element.seal(key) };
+        element
     }
 
     /// Reads all elements. If the map changes meanwhile, each element is from a different moment.
@@ -92,12 +114,25 @@ impl<K: Pod + Default, V: Pod + Default> Table<K, V> {
 
     /// Reads the next batch. Also returns whether it was the last.
     pub(crate) fn next_batch(&self, cursor: &mut Option<sys::Cursor>) -> Result<(Vec<(K, V)>, bool), Error> {
+        if self.spec.is_sealed {
+            return self.next_batch_of(cursor, |element: Sealed<V>| element.value);
+        }
+        self.next_batch_of(cursor, |value| value)
+    }
+
+    fn next_batch_of<E: Copy + Default>(
+        &self,
+        cursor: &mut Option<sys::Cursor>,
+        value: fn(E) -> V,
+    ) -> Result<(Vec<(K, V)>, bool), Error> {
         let before = *cursor;
         let mut len = BATCH;
         loop {
-            let (mut keys, mut values) = (vec![K::default(); len], vec![V::default(); len]);
+            let (mut keys, mut values) = (vec![K::default(); len], vec![E::default(); len]);
             match sys::lookup_batch(self.fd.as_fd(), cursor, &mut keys, &mut values) {
-                Ok((count, last)) => return Ok((keys.into_iter().zip(values).take(count).collect(), last)),
+                Ok((count, last)) => {
+                    return Ok((keys.into_iter().zip(values.into_iter().map(value)).take(count).collect(), last));
+                }
                 // One bucket of the hash has more elements than a batch.
                 Err(error) if error.raw_os_error() == Some(libc::ENOSPC) && len < 64 * BATCH => {
                     (*cursor, len) = (before, len * 2);

@@ -1,7 +1,7 @@
 //! A side-effect-free copy of the tc programs, for test runs.
 //!
 //! The copy runs the same code on the same tables, but has private copies of the maps that programs
-//! write: flows, translations, affinity, counters and the like. A test run thus decides as the
+//! write: connections, affinity, counters and the like. A test run thus decides as the
 //! attached program does, without affecting any connection. A simulation would be a second
 //! datapath, and go stale. A new map is private to the copy unless `READ` lists it.
 
@@ -12,22 +12,26 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use skep_abi::{
     AFFINITY, ANNOUNCED, Affinity, AffinityKey, BACKENDS, BLOCKS, CONFIG, CONFIG_DEBUG, CONFIG_FOLLOWED,
-    CONFIG_WATCHED, Counter, DOMAINS, EGRESS, ENDPOINTS, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MapKind,
-    MapSpec, Metric, NAT, NODE_ADDRS, NatFlow, NatKey, POLICY, POLICY_STATE, POLICY_VERSION, RESOLVED, ROUTE_MTU,
-    SOURCES, SVC,
+    CONFIG_WATCHED, CONNTRACK, CT_COUNTS, CT_INDEX, Counter, CtCounts, CtEntry, CtRow, DOMAINS, EGRESS, ENDPOINTS,
+    IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MapKind, MapSpec, Metric, NODE_ADDRS, POLICY, POLICY_STATE,
+    POLICY_VERSION, RESOLVED, ROUTE_MTU, SOURCES, SVC, Tuple, WRITES,
 };
 
 use crate::error::Context as _;
+use crate::grow::copy_rows;
 use crate::load::Programs;
+use crate::mapped::MappedRows;
 use crate::pin::{Pins, TRIALS};
 use crate::table::Table;
-use crate::{Error, Inspector, Sizes, sys};
+use crate::{Error, Inspector, sys};
 
 /// The tc programs. The kernel has no test run for socket programs.
 const PROGRAMS: [&str; 4] = ["pod_egress", "pod_ingress", "host_ingress", "host_egress"];
 
 /// Maps that programs only read, apart from the time of use in `RESOLVED`.
-const READ: [MapSpec; 17] = [
+const READ: [MapSpec; 19] = [
+    ENDPOINTS,
+    WRITES,
     SVC,
     BACKENDS,
     MAGLEV,
@@ -55,7 +59,8 @@ pub(crate) struct Trial {
     programs: Programs,
     cpus: usize,
     metrics: Table<u32, Counter>,
-    pub(crate) nat: Table<NatKey, NatFlow>,
+    pub(crate) ct_index: Table<Tuple, CtEntry>,
+    pub(crate) ct_rows: MappedRows<CtRow>,
     pub(crate) affinity: Table<AffinityKey, Affinity>,
 }
 
@@ -81,14 +86,15 @@ impl Trial {
             let map = if READ.contains(spec) { kernel.pins.require_map(spec)? } else { copy(kernel, spec)? };
             sys::pin(map.as_fd(), &pins.map(spec)).context(|| format!("pin a copy of map {}", spec.name))?;
         }
-        let programs = Programs::load_some(&PROGRAMS, &pins, &Sizes::default())?;
+        let programs = Programs::load_some(&pins, |name| PROGRAMS.contains(&name))?;
         let cpus =
             aya::util::nr_cpus().map_err(|(path, source)| Error::Sys { what: format!("read {path}"), source })?;
         Ok(Self {
             programs,
             cpus,
             metrics: Table::new(pins.require_map(&METRICS)?, METRICS),
-            nat: Table::new(pins.require_map(&NAT)?, NAT),
+            ct_index: Table::new(pins.require_map(&CT_INDEX)?, CT_INDEX),
+            ct_rows: MappedRows::open(&pins, &CONNTRACK, false)?,
             affinity: Table::new(pins.require_map(&AFFINITY)?, AFFINITY),
         })
     }
@@ -131,8 +137,9 @@ fn copy(kernel: &Inspector, spec: &MapSpec) -> Result<OwnedFd, Error> {
     let map = sys::map_create(spec, held.max_entries).context(what)?;
     let into = map.try_clone().context(what)?;
     match *spec {
-        ENDPOINTS => kernel.maps.endpoints.copy_to(into)?,
-        NAT => kernel.maps.nat.copy_to(into)?,
+        CONNTRACK => copy_rows::<CtRow>(&kernel.pins, spec, map.as_fd(), held.max_entries)?,
+        CT_COUNTS => copy_rows::<CtCounts>(&kernel.pins, spec, map.as_fd(), held.max_entries)?,
+        CT_INDEX => kernel.maps.ct_index.copy_to(into)?,
         CONFIG => {
             let mut config = kernel.maps.config.get(&0)?.unwrap_or_default();
             config.flags &= !(CONFIG_DEBUG | CONFIG_WATCHED | CONFIG_FOLLOWED);

@@ -28,6 +28,7 @@
 
 mod announce;
 mod bgp;
+mod conntrack;
 mod directory;
 mod dns;
 mod egress;

@@ -23,7 +23,7 @@ use crate::reporter::Reporter;
 use crate::routing::Routing;
 use crate::services::ServiceLoop;
 use crate::watches::Watches;
-use crate::{Options, ZONE, bgp, dns, host_ports, policy, proxy_health, services, stale};
+use crate::{Options, ZONE, bgp, conntrack, dns, host_ports, policy, proxy_health, services, stale};
 
 /// The loops of a node's network while they are started.
 struct Loops<'a> {
@@ -49,6 +49,7 @@ impl NodeNetwork {
         let datapath = self.datapath.clone().context("the datapath is not open")?;
         let network = self.network.clone().context("the network is not open")?;
         let mut loops = Loops { node: self, options: &self.options, client, watches, tasks };
+        conntrack::start(&datapath, recorder.clone(), &self.options.name, loops.tasks);
         let reporter = loops.start_reporter(recorder);
         let balancers = watch::Sender::default();
         loops.start_announcements(&datapath, &network, balancers.subscribe());
@@ -138,15 +139,13 @@ impl Loops<'_> {
     fn start_policy(&mut self, reporter: &Reporter) -> Result<()> {
         let Self { node, watches, tasks, .. } = self;
         let tables = node.policy_tables.clone().context("the datapath is not open")?;
-        let (swept, timing, quarantine) =
-            (Arc::clone(&tables), Arc::clone(&node.policy_timing), Quarantine::new(reporter));
+        let (timing, quarantine) = (Arc::clone(&node.policy_timing), Quarantine::new(reporter));
         tables.set_directory(PodDirectory::new(watches.stream.clone()));
         let policies = watches.replica.reader(&[Kind::Namespace, Kind::Pod, Kind::Policy, Kind::ClusterPolicy]);
         tasks.spawn("network-policy", move |stop| {
             let inputs = policy::follow(&quarantine, policies.items());
             policy::run(inputs, Arc::clone(&tables), Arc::clone(&timing), quarantine.clone(), stop)
         });
-        tasks.spawn("flow-gc", move |stop| policy::sweep(Arc::clone(&swept), stop));
         Ok(())
     }
 }

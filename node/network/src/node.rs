@@ -118,6 +118,8 @@ impl NodeNetwork {
         options.requires_encryption = self.options.encryption == Encryption::Required;
         options.masquerade = self.options.masquerade;
         options.xdp = self.options.xdp;
+        options.timeouts = self.options.conntrack_timeouts;
+        options.sizes.connections = self.options.conntrack_max.unwrap_or(options.sizes.connections);
         options.addresses.clone_from(&self.options.node_ips);
         Datapath::open(&options).context("start the datapath")
     }

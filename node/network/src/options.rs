@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use ipnet::IpNet;
-use skep_bpf::Xdp;
+use skep_bpf::{Timeouts, Xdp};
 use skep_cni::{OVERHEAD_V4, OVERHEAD_V6, WIREGUARD_OVERHEAD_V4, WIREGUARD_OVERHEAD_V6};
 use skep_dns::{Name, Stub};
 use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation};
@@ -50,6 +50,10 @@ pub struct Options {
     pub flow_export: FlowExport,
     /// How packets from outside reach backends on other hosts.
     pub xdp: Xdp,
+    /// Size of the connection table; `None` to choose it by the machine's memory.
+    pub conntrack_max: Option<u32>,
+    /// Idle timeouts of tracked connections.
+    pub conntrack_timeouts: Timeouts,
     /// Where connections to Services are translated, for pods that do not choose.
     pub service_translation: ServiceTranslation,
     /// Whether pods get netkit interfaces, if the kernel has them.

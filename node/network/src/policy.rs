@@ -4,12 +4,11 @@ mod tables;
 
 use std::future::ready;
 use std::sync::{Arc, LazyLock};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicySpec};
-use skep_bpf::Sweep;
 use skep_netstream::{Item, Mark};
 use skep_observe::Timing;
 use skep_telemetry::{Component, Family, Histogram, Labels};
@@ -18,11 +17,6 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::tables::PolicyTables;
 use crate::inputs::Inputs;
 use crate::quarantine::Quarantine;
-
-/// The interval of the garbage collection of flows, and the number of flows that it checks each
-/// time.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-const SWEEP_MAX: usize = 16_384;
 
 static SYNC: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
     let help = "Latency from receiving a policy, pod or namespace change to programming the kernel";
@@ -103,35 +97,6 @@ pub(crate) async fn run(
                 tracing::error!(%error, "the task that writes network policy failed");
                 return;
             }
-        }
-    }
-}
-
-/// Removes idle flows until `stop`, a limited number at a time.
-pub(crate) async fn sweep(policy_tables: Arc<PolicyTables>, stop: CancellationToken) {
-    let (mut sweep, mut pause) = (Sweep::default(), SWEEP_INTERVAL);
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = tokio::time::sleep(pause) => {}
-        }
-        let tables = Arc::clone(&policy_tables);
-        let round = tokio::task::spawn_blocking(move || {
-            let round = tables.datapath().sweep_flows(&mut sweep, SWEEP_MAX);
-            (sweep, round)
-        });
-        let Ok((next, round)) = round.await else { return };
-        sweep = next;
-        // The kernel walks through all buckets, also of an empty table.
-        pause = if round.as_ref().is_ok_and(|round| round.seen == 0) {
-            SWEEP_INTERVAL.saturating_mul(10)
-        } else {
-            SWEEP_INTERVAL
-        };
-        match round {
-            Ok(round) if round.deleted > 0 => tracing::debug!(flows = round.deleted, "idle flows removed"),
-            Ok(_) => {}
-            Err(error) => tracing::warn!(error = &error as &dyn std::error::Error, "failed to remove idle flows"),
         }
     }
 }

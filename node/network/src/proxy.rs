@@ -19,8 +19,8 @@ use futures::stream::select;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::runtime::watcher::Config;
-use skep_bpf::{Datapath, Xdp};
-use skep_informer::watch;
+use skep_bpf::{Datapath, Timeouts, Xdp};
+use skep_informer::{Recorder, watch};
 use skep_netmodel::NodeIdentity;
 use skep_netstream::Item;
 use skep_observe::{InspectService, Timing, Verify};
@@ -56,6 +56,10 @@ pub struct ProxyOptions {
     pub links: Vec<String>,
     /// How packets from outside reach backends on other hosts.
     pub xdp: Xdp,
+    /// Size of the connection table; `None` to choose it by the machine's memory.
+    pub conntrack_max: Option<u32>,
+    /// Idle timeouts of tracked connections.
+    pub conntrack_timeouts: Timeouts,
     /// The cgroup2 directory below which sockets are translated. If `None`, the whole hierarchy.
     pub cgroup: Option<PathBuf>,
     /// The directory in which the container runtime keeps the pods' network namespaces.
@@ -102,6 +106,8 @@ impl ProxyOptions {
         options.addresses.clone_from(&self.node_ips);
         options.foreign_pods = true;
         options.xdp = self.xdp;
+        options.timeouts = self.conntrack_timeouts;
+        options.sizes.connections = self.conntrack_max.unwrap_or(options.sizes.connections);
         Datapath::open(&options).context("start the datapath")
     }
 }
@@ -141,6 +147,8 @@ async fn serve(
     );
     let socket = Socket::serve(&socket_path(&options.state_dir), None, inspect)?;
     let mut tasks = Tasks::new(stop);
+    let recorder = Recorder::spawn(client.clone(), "skep-service-proxy", stop.clone());
+    crate::conntrack::start(tables.datapath(), recorder, &options.name, &mut tasks);
     crate::services::start_upkeep(&tables, PodNamespaces::In(options.netns_dir.clone()), &mut tasks);
     tasks.spawn("links", move |stop| Arc::clone(&links).run(stop));
     tracing::info!(node = options.name, "serving Services");
@@ -217,6 +225,8 @@ mod tests {
             node_ips: vec!["192.0.2.1".parse().unwrap()],
             links: vec!["eth0".to_owned()],
             xdp: Xdp::default(),
+            conntrack_max: None,
+            conntrack_timeouts: Timeouts::default(),
             cgroup: None,
             netns_dir: PathBuf::from("/run/netns"),
             healthz: None,

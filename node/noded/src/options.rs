@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::Taint;
-use skep_bpf::Xdp;
+use skep_bpf::{Timeouts, Xdp};
 use skep_cri::CgroupDriver;
 use skep_kubelet::{CredentialProviders, EvictionOptions, ResourceOptions, SecurityOptions};
 use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation};
@@ -89,6 +89,10 @@ pub struct Options {
     pub traces: Option<PathBuf>,
     /// How packets from outside reach backends on other hosts.
     pub xdp: Xdp,
+    /// Size of the connection table; `None` to choose it by the machine's memory.
+    pub conntrack_max: Option<u32>,
+    /// Idle timeouts of tracked connections.
+    pub conntrack_timeouts: Timeouts,
     /// Where connections to Services are translated, for pods that do not choose.
     pub service_translation: ServiceTranslation,
     /// Whether pods get netkit interfaces, if the kernel has them.
@@ -159,6 +163,8 @@ impl Default for Options {
             flow_export: FlowExport::default(),
             traces: None,
             xdp: Xdp::default(),
+            conntrack_max: None,
+            conntrack_timeouts: Timeouts::default(),
             service_translation: ServiceTranslation::default(),
             netkit: false,
             masquerade: true,
@@ -261,6 +267,8 @@ impl Options {
             failsafe_ports: self.failsafe_ports.iter().copied().chain([self.kubelet_port]).collect(),
             flow_export: self.flow_export.clone(),
             xdp: self.xdp,
+            conntrack_max: self.conntrack_max,
+            conntrack_timeouts: self.conntrack_timeouts,
             service_translation: self.service_translation,
             netkit: self.netkit,
             masquerade: self.masquerade,

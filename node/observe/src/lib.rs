@@ -34,7 +34,7 @@ pub mod v1 {
 pub use client::{ClientError, connect};
 pub use explain::{ExplainError, FindPod, explain, full_name, port_name};
 pub use export::FlowExport;
-pub use nouns::{Query, get};
+pub use nouns::{Query, delete_connections, get};
 pub use service::{Bgp, InspectService};
 pub use skep_bpf::{CapturedPacket, Inspector, SNAP_LEN_MAX, Surroundings, pin_dir};
 pub use skep_tables::Difference;

@@ -8,7 +8,7 @@ use serde::Serialize;
 use skep_abi::{
     CONFIG_DEBUG, CONFIG_FOREIGN, CONFIG_MASQUERADE, Ip, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
 };
-use skep_bpf::{AffinityRow, Error, Inspector, NeighbourRow, TranslationRow};
+use skep_bpf::{AffinityRow, ConnectionRow, Error, Inspector, NeighbourRow};
 use skep_tables::{MapEntry, ServiceRow};
 
 use crate::read::{link_name, mac, program_rows};
@@ -20,7 +20,7 @@ pub type Query = BTreeMap<String, String>;
 /// Default and longest interval for counting runs of programs.
 const SAMPLE: Duration = Duration::from_secs(1);
 const SAMPLE_MAX: Duration = Duration::from_secs(60);
-/// Destinations in [`v1::TranslationStats::fullest`].
+/// Destinations in [`v1::ConnectionStats::fullest`].
 const FULLEST: usize = 5;
 
 /// The rows of a noun as JSON; `None` if it is unknown. `links` as for [`crate::read::endpoints`].
@@ -39,12 +39,14 @@ pub fn get(kernel: &Inspector, noun: &str, query: &Query, links: bool) -> Result
         "policy" => json(&read::policy(kernel)?),
         "identity" => json(&read::identities(kernel)?),
         "fqdn" => json(&kernel.resolved()?.into_iter().map(resolved).collect::<Vec<_>>()),
-        "ct" => json(&read::flows(kernel)?),
+        "ct" | "nat" => {
+            let rows = connections(kernel, query.get("target").map(String::as_str))?.into_iter();
+            json(&rows.filter(|row| noun == "ct" || row.before != row.after).map(connection).collect::<Vec<_>>())
+        }
         "drops" => json(&read::drops(read::status(kernel)?)),
         "service-stats" => json(&read::service_stats(kernel, None)?),
         "affinity" => json(&kernel.affinity()?.into_iter().map(affinity).collect::<Vec<_>>()),
-        "nat" => json(&kernel.translations()?.into_iter().map(translation).collect::<Vec<_>>()),
-        "nat-stats" => json(&translation_stats(kernel)?),
+        "ct-stats" => json(&connection_stats(kernel)?),
         "neigh" => json(&neighbours(kernel)?),
         "maglev" => json(&maglev(kernel)?),
         "config" => json(&config(kernel)?),
@@ -95,11 +97,26 @@ fn protocol(number: u8) -> String {
     }
 }
 
-fn translation(row: TranslationRow) -> v1::Translation {
+/// Deletes the tracked connections that match `target` as in [`ConnectionRow::matches`], or all of
+/// them, and returns them.
+///
+/// # Errors
+/// The table cannot be read or written.
+pub fn delete_connections(kernel: &Inspector, target: Option<&str>) -> Result<Vec<v1::Connection>, Error> {
+    let rows = connections(kernel, target)?;
+    kernel.delete_connections(&rows)?;
+    Ok(rows.into_iter().map(connection).collect())
+}
+
+fn connections(kernel: &Inspector, target: Option<&str>) -> Result<Vec<ConnectionRow>, Error> {
+    Ok(kernel.connections()?.into_iter().filter(|row| target.is_none_or(|target| row.matches(target))).collect())
+}
+
+fn connection(row: ConnectionRow) -> v1::Connection {
     let [(source, source_port), (destination, destination_port)] = row.before.map(parts);
     let [(new_source, new_source_port), (new_destination, new_destination_port)] = row.after.map(parts);
-    v1::Translation {
-        kind: if row.service.is_empty() { "masquerade" } else { "service" }.to_owned(),
+    v1::Connection {
+        kind: row.kind.to_owned(),
         protocol: protocol(row.proto),
         source,
         source_port,
@@ -110,14 +127,16 @@ fn translation(row: TranslationRow) -> v1::Translation {
         new_destination,
         new_destination_port,
         service: row.service,
+        verdict: row.verdict.to_owned(),
+        expires_s: row.expires_s,
         state: row.state.to_owned(),
     }
 }
 
-fn translation_stats(kernel: &Inspector) -> Result<v1::TranslationStats, Error> {
-    let (map, config) = (kernel.maps()?.into_iter().find(|row| row.name == "NAT"), kernel.config()?);
+fn connection_stats(kernel: &Inspector) -> Result<v1::ConnectionStats, Error> {
+    let config = kernel.config()?;
     let (mut counts, mut ports) = (BTreeMap::<_, u32>::new(), BTreeMap::<_, u32>::new());
-    for row in kernel.translations()?.into_iter().map(translation) {
+    for row in kernel.connections()?.into_iter().map(connection) {
         // A flow that keeps its client's address shares no ports with others.
         if row.new_source != row.source {
             let to =
@@ -126,14 +145,14 @@ fn translation_stats(kernel: &Inspector) -> Result<v1::TranslationStats, Error> 
         }
         *counts.entry((row.kind, row.protocol, row.state)).or_default() += 1;
     }
-    let count = |((kind, protocol, state), flows)| v1::TranslationCount { kind, protocol, state, flows };
-    let mut fullest: Vec<v1::TranslationPorts> =
-        ports.into_iter().map(|(destination, ports)| v1::TranslationPorts { destination, ports }).collect();
+    let count = |((kind, protocol, state), flows)| v1::ConnectionCount { kind, protocol, state, flows };
+    let mut fullest: Vec<v1::ConnectionPorts> =
+        ports.into_iter().map(|(destination, ports)| v1::ConnectionPorts { destination, ports }).collect();
     fullest.sort_by_key(|one| std::cmp::Reverse(one.ports));
     fullest.truncate(FULLEST);
-    Ok(v1::TranslationStats {
-        entries: map.as_ref().and_then(|map| map.entries).unwrap_or(0),
-        entries_max: map.map_or(0, |map| map.max_entries),
+    Ok(v1::ConnectionStats {
+        entries: counts.values().sum(),
+        entries_max: config.ct_rows,
         counts: counts.into_iter().map(count).collect(),
         ports_max: u32::from(config.nat_port_max.saturating_sub(config.nat_port_min)) + 1,
         fullest,

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use skep_bpf::{EndpointRow, Error, Inspector, MapRow, OpenConnections, ProgramRow, RemoteRow};
 use skep_netmodel::{BackendState, Hop, RouteSpec};
-use skep_tables::{BackendRow, FlowEntry, IdentityEntry, PolicyEntry, ServiceRow};
+use skep_tables::{BackendRow, IdentityEntry, PolicyEntry, ServiceRow};
 
 use crate::{stats, v1};
 
@@ -90,26 +90,6 @@ pub fn identities(kernel: &Inspector) -> Result<Vec<v1::Identity>, Error> {
         enforced: row.enforced,
     };
     Ok(kernel.identities()?.into_iter().map(row).collect())
-}
-
-/// Tracked flows of policy-enforced pods.
-///
-/// # Errors
-/// A map cannot be read.
-pub fn flows(kernel: &Inspector) -> Result<Vec<v1::Flow>, Error> {
-    let row = |row: FlowEntry| v1::Flow {
-        protocol: row.protocol,
-        source: row.source.to_string(),
-        source_port: u32::from(row.source_port),
-        destination: row.destination.to_string(),
-        destination_port: u32::from(row.destination_port),
-        state: row.state.to_owned(),
-        expires_s: row.expires_s,
-        owner: row.owner,
-        generation: row.generation,
-        in_ct: row.in_ct,
-    };
-    Ok(kernel.flows()?.into_iter().map(row).collect())
 }
 
 /// Prefixes of the cluster.

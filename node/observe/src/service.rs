@@ -368,9 +368,13 @@ impl Inspect for InspectService {
         Ok(Response::new(v1::ListIdentitiesReply { identities }))
     }
 
-    async fn list_flows(&self, _: Request<v1::ListFlowsRequest>) -> Result<Response<v1::ListFlowsReply>, Status> {
-        let flows = self.read(read::flows).await?;
-        Ok(Response::new(v1::ListFlowsReply { flows }))
+    async fn delete_connections(
+        &self,
+        request: Request<v1::DeleteConnectionsRequest>,
+    ) -> Result<Response<v1::DeleteConnectionsReply>, Status> {
+        let target = request.into_inner().target;
+        let connections = self.read(move |kernel| crate::delete_connections(kernel, target.as_deref())).await?;
+        Ok(Response::new(v1::DeleteConnectionsReply { connections }))
     }
 
     type WatchFlowsStream = BoxStream<'static, Result<v1::FlowEvents, Status>>;

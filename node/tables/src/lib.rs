@@ -33,8 +33,7 @@ pub use decode::{BackendRow, ServiceRow, decode_frontends, decode_services};
 pub use plan::{Full, Plan};
 pub use policy::{PolicyDump, PolicyPlan, encode, fits};
 pub use policy_rows::{
-    Difference, FlowEntry, IdentityEntry, PolicyEntry, decode_flow, decode_identities, decode_policy, rule_text,
-    verify_policy,
+    Difference, IdentityEntry, PolicyEntry, decode_identities, decode_policy, rule_text, verify_policy,
 };
 pub use range::{Range, Ranges};
 pub use remote::{RemoteDump, RemotePlan, plan_remotes};

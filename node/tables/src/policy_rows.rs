@@ -1,14 +1,13 @@
-//! Decodes the policy tables and tracked flows, with names.
+//! Decodes the policy tables, with names.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::Serialize;
 use skep_abi::{
-    ACTION_ACCEPT, ACTION_PASS, BLOCK_BITS_OWNER, BlockPrefix, CT_DENIED, CT_ORIGIN_LOW, CT_SEEN_REPLY, Ct, CtKey,
-    EP_EGRESS, EP_INGRESS, Ip, PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS_PEER, POLICY_BITS_PROTO,
-    POLICY_EGRESS, POLICY_INGRESS, PolicyPrefix, PolicyRow, PolicyRule, RuleKey, TIER_ADMIN, TIER_BASELINE,
-    TIER_DEFAULT,
+    ACTION_ACCEPT, ACTION_PASS, BLOCK_BITS_OWNER, BlockPrefix, EP_EGRESS, EP_INGRESS, Ip, PEER_ANY_POD, PEER_ANYONE,
+    POLICY_AUDIT, POLICY_BITS_PEER, POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, PolicyPrefix, PolicyRow,
+    PolicyRule, RuleKey, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT,
 };
 use skep_netmodel::{Enforcement, Ports};
 
@@ -53,31 +52,6 @@ pub struct IdentityEntry {
     /// Directions in which policies select the pod, if it is on this node: `none`, `ingress`,
     /// `egress`, `both`; empty for others.
     pub enforced: String,
-}
-
-/// A tracked flow.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct FlowEntry {
-    /// `TCP`, `UDP` or a protocol number.
-    pub protocol: String,
-    /// Address of the end that opened the flow.
-    pub source: IpAddr,
-    /// Source port.
-    pub source_port: u16,
-    /// Address of the other end.
-    pub destination: IpAddr,
-    /// Destination port.
-    pub destination_port: u16,
-    /// `new`, `established`, `closing` or `denied`.
-    pub state: &'static str,
-    /// Seconds until the entry expires.
-    pub expires_s: u32,
-    /// Endpoint that opened the flow.
-    pub owner: u32,
-    /// Generation of the policy that its verdict is from.
-    pub generation: u32,
-    /// Whether the flow is in `CT`, from which nothing is evicted.
-    pub in_ct: bool,
 }
 
 /// A difference between the desired and the actual content of a table.
@@ -206,36 +180,6 @@ fn decode_enforcement(flags: u32) -> Enforcement {
 
 pub(crate) fn block_text(block: &BlockPrefix) -> String {
     prefix(block.key.addr.into(), block.bits.saturating_sub(BLOCK_BITS_OWNER))
-}
-
-/// A flow; `None` if it has timed out.
-pub fn decode_flow(key: &CtKey, ct: &Ct, in_ct: bool, now_s: u32) -> Option<FlowEntry> {
-    if skep_logic::is_expired(key.proto, ct, now_s) {
-        return None;
-    }
-    let (low, high) = ((key.low, key.low_port), (key.high, key.high_port));
-    let (source, destination) = if ct.flags & CT_ORIGIN_LOW != 0 { (low, high) } else { (high, low) };
-    let state = if ct.flags & CT_DENIED != 0 {
-        "denied"
-    } else if skep_logic::is_closing(ct.flags) {
-        "closing"
-    } else if ct.flags & CT_SEEN_REPLY != 0 {
-        "established"
-    } else {
-        "new"
-    };
-    Some(FlowEntry {
-        protocol: crate::decode::protocol(key.proto),
-        source: source.0.into(),
-        source_port: source.1.get(),
-        destination: destination.0.into(),
-        destination_port: destination.1.get(),
-        state,
-        expires_s: skep_logic::timeout_s(key.proto, ct.flags).saturating_sub(now_s.saturating_sub(ct.seen_s)),
-        owner: ct.owner,
-        generation: ct.generation,
-        in_ct,
-    })
 }
 
 /// All differences between a state and the tables.

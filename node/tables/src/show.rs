@@ -4,11 +4,11 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use serde::Serialize;
 use skep_abi::{
-    Affinity, AffinityKey, Announced, AnnouncedKey, BLOCK_OF_CLUSTER, Backend, BackendKey, Be16, BlockPrefix, Config,
-    Ct, CtKey, Egress, Endpoint, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, NAT_ENDED, NAT_FORWARD, Name,
-    NameKey, NatFlow, NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PolicyRule, PrefixKey,
-    Remote, Resolved, ResolvedKey, RouteKey, RoutePrefix, SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, Source, SourcePrefix,
-    Svc, SvcKey, UdpOriginKey, Versioned,
+    Affinity, AffinityKey, Announced, AnnouncedKey, BLOCK_OF_CLUSTER, Backend, BackendKey, Be16, BlockPrefix, CT_REPLY,
+    Config, CtEntry, CtRow, Egress, Endpoint, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, Name, NameKey, Origin,
+    Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PolicyRule, PrefixKey, Remote, Resolved, ResolvedKey,
+    RouteKey, RoutePrefix, SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, Source, SourcePrefix, Svc, SvcKey, Tuple,
+    UdpOriginKey, Versioned,
 };
 use skep_netmodel::{Algorithm, BackendState, WEIGHT_DEFAULT};
 
@@ -169,18 +169,22 @@ impl Show for Remote {
     }
 }
 
-impl Show for NatKey {
+impl Show for Tuple {
     fn show(&self) -> String {
-        let direction = if self.dir == NAT_FORWARD { "" } else { " reply" };
-        let (from, to) = (end(&self.src, self.src_port), end(&self.dst, self.dst_port));
-        format!("{from} to {to}/{}{direction}", protocol(self.proto))
+        format!("{} to {}/{}", end(&self.src, self.src_port), end(&self.dst, self.dst_port), protocol(self.proto))
     }
 }
 
-impl Show for NatFlow {
+impl Show for CtEntry {
     fn show(&self) -> String {
-        let ended = if self.row == NAT_ENDED { ", ended" } else { "" };
-        format!("{} to {}{ended}", end(&self.src, self.src_port), end(&self.dst, self.dst_port))
+        let direction = if self.flags & CT_REPLY == 0 { "" } else { " reply" };
+        format!("{}, {}{direction}", self.to.show(), self.kind.name())
+    }
+}
+
+impl Show for CtRow {
+    fn show(&self) -> String {
+        format!("{}, {}, owners {:?}", self.original.show(), self.status.state.name(), self.owners)
     }
 }
 
@@ -297,22 +301,6 @@ impl Show for PolicyEpoch {
     }
 }
 
-impl Show for CtKey {
-    fn show(&self) -> String {
-        let (low, high) = (end(&self.low, self.low_port), end(&self.high, self.high_port));
-        format!("{low} and {high}/{}", protocol(self.proto))
-    }
-}
-
-impl Show for Ct {
-    fn show(&self) -> String {
-        format!(
-            "flags {:#x}, opened by {}, generation {}, seen {} s",
-            self.flags, self.owner, self.generation, self.seen_s
-        )
-    }
-}
-
 impl Show for UdpOriginKey {
     fn show(&self) -> String {
         format!("socket {} to {}", self.cookie, end(&self.backend, self.port))
@@ -339,7 +327,7 @@ impl Show for Affinity {
 
 impl Show for FragmentKey {
     fn show(&self) -> String {
-        format!("{} to {}/{} id {}", self.src, self.dst, protocol(self.proto), self.id)
+        format!("{} to {} id {:#x}", self.src, self.dst, self.id)
     }
 }
 

@@ -48,6 +48,8 @@ pub struct Setup {
     pub netkit: bool,
     /// Source ports for masquerading; `None` for the default.
     pub ports: Option<std::ops::RangeInclusive<u16>>,
+    /// Changes other settings of each datapath.
+    pub tune: fn(&mut Options),
     /// Annotations of each node's first pod.
     pub annotations: Vec<(&'static str, &'static str)>,
 }
@@ -151,6 +153,7 @@ impl Default for Setup {
             xdp: Xdp::default(),
             netkit: false,
             ports: None,
+            tune: |_| {},
             annotations: Vec::new(),
         }
     }
@@ -237,6 +240,7 @@ impl Member {
         if let Some(ports) = &setup.ports {
             options.nat_ports = ports.clone();
         }
+        (setup.tune)(&mut options);
         options.requires_encryption = setup.is_encrypted;
         let mut overhead = 0;
         let wireguard = setup.is_encrypted.then(|| {
@@ -337,12 +341,12 @@ impl Member {
         self.datapath.attached(&pod.attachment)
     }
 
-    /// Starts a new daemon with another mode of XDP.
+    /// Starts a new daemon with other options.
     ///
     /// # Errors
     /// The datapath returns an error.
-    pub fn revive_with(&mut self, xdp: Xdp) -> Result<()> {
-        self.options.xdp = xdp;
+    pub fn revive_with(&mut self, change: impl FnOnce(&mut Options)) -> Result<()> {
+        change(&mut self.options);
         self.revive()?;
         self.serve_links(&self.links)
     }

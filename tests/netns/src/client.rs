@@ -132,6 +132,7 @@ pub(crate) fn split(line: &str) -> std::io::Result<(String, SocketAddr)> {
 pub fn there_and_back(stream: &mut TcpStream, len: usize) {
     let block: Vec<u8> = (0..len as u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     let mut writer = stream.try_clone().expect("a second handle");
+    writer.set_write_timeout(Some(std::time::Duration::from_mins(1))).expect("a timeout");
     std::thread::scope(|scope| {
         scope.spawn(|| writer.write_all(&block).expect("the server reads"));
         let mut echo = vec![0; len];

@@ -16,7 +16,7 @@
 mod budget;
 mod churn;
 mod client;
-mod evict;
+mod crafted;
 mod plant;
 mod probe;
 mod service;
@@ -27,9 +27,10 @@ mod world;
 pub use budget::{Budget, budgets};
 pub use churn::{Churn, Churned};
 pub use client::{ask, call, call_at, call_from, call_often, datagrams, datagrams_at, there_and_back};
-pub use evict::forget_flows;
+pub use crafted::Crafted;
 pub use plant::{
-    delete_element, detach, drop_all, flush_flow_caches, ignore_sock_ops, let_all_connect, write_element, xdp_pass_all,
+    delete_element, detach, drop_all, forget_flows, ignore_sock_ops, let_all_connect, rewriter, write_element,
+    xdp_pass_all,
 };
 pub use probe::{Try, try_all};
 pub use service::{backend, cluster_ip, node_port, service};

@@ -6,13 +6,13 @@ use std::io;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
 
-use skep_abi::{GENERATIONS, MapSpec};
+use skep_abi::{MapSpec, Sealed};
 
 const MAP_UPDATE: libc::c_int = 2;
 const MAP_DELETE: libc::c_int = 3;
 const PROG_LOAD: libc::c_int = 5;
+const OBJ_PIN: libc::c_int = 6;
 const OBJ_GET: libc::c_int = 7;
 const LINK_CREATE: libc::c_int = 28;
 const LINK_DETACH: libc::c_int = 34;
@@ -45,8 +45,10 @@ fn open(path: &Path) -> io::Result<OwnedFd> {
 ///
 /// # Panics
 /// Key or value have another size than those of the map.
-pub fn write_element<K, V>(pin_dir: &Path, map: &MapSpec, key: &K, value: &V) -> io::Result<()> {
-    assert!(size_of::<K>() == map.key_size as usize && size_of::<V>() == map.value_size as usize);
+pub fn write_element<K, V: Copy>(pin_dir: &Path, map: &MapSpec, key: &K, value: &V) -> io::Result<()> {
+    let value = &Sealed { value: *value, seal: [0; 2] };
+    let value_size = if map.is_sealed { size_of_val(value) } else { size_of::<V>() };
+    assert!(size_of::<K>() == map.key_size as usize && value_size == map.value_size as usize);
     let fd = open(&pin_dir.join("maps").join(map.name))?;
     let (key, value) = (std::ptr::from_ref(key) as u64, std::ptr::from_ref(value) as u64);
     bpf(MAP_UPDATE, &[fd.as_raw_fd() as u64, key, value, 0]).map(drop)
@@ -65,15 +67,37 @@ pub fn delete_element<K>(pin_dir: &Path, map: &MapSpec, key: &K) -> io::Result<(
     bpf(MAP_DELETE, &[fd.as_raw_fd() as u64, std::ptr::from_ref(key) as u64, 0]).map(drop)
 }
 
-/// Ends all entries of the programs' flow caches, so that the next packet sees a change of the
-/// routes, or of a map that was written here.
+/// Returns a function that replaces each element of a small hash map with itself, a thousand times
+/// and as fast as the kernel can.
 ///
 /// # Panics
-/// The node has no such map.
-pub fn flush_flow_caches(pin_dir: &Path) {
-    static NEXT: AtomicU64 = AtomicU64::new(1);
-    let unused = NEXT.fetch_add(1, Ordering::Relaxed) << 20;
-    write_element(pin_dir, &GENERATIONS, &0u32, &unused).expect("the map is pinned");
+/// The map is not pinned, or is empty.
+pub fn rewriter(pin_dir: &Path, map: &MapSpec) -> impl Fn() + use<> {
+    const LOOKUP_BATCH: libc::c_long = 24;
+    const UPDATE_BATCH: libc::c_int = 26;
+    let (fd, mut cursor) = (open(&pin_dir.join("maps").join(map.name)).expect("the map is pinned"), 0_u64);
+    let [mut keys, mut values] = [map.key_size, map.value_size].map(|size| vec![0_u8; 256 * size as usize]);
+    let target = (fd.as_raw_fd() as u64) << 32;
+    let mut attr = [0, (&raw mut cursor) as u64, keys.as_mut_ptr() as u64, values.as_mut_ptr() as u64, target | 256];
+    // SAFETY: the buffers have room for the count. The call fails at the map's end, and sets it.
+    unsafe { libc::syscall(libc::SYS_bpf, LOOKUP_BATCH, attr.as_mut_ptr(), size_of_val(&attr)) };
+    let count = attr[4] - target;
+    assert!(count > 0, "{} is empty", map.name);
+    let [keys, values] = [keys, values].map(|all| all[..all.len() / 256 * count as usize].repeat(1_000));
+    move || {
+        let attr =
+            [0, 0, keys.as_ptr() as u64, values.as_ptr() as u64, (fd.as_raw_fd() as u64) << 32 | (count * 1_000)];
+        bpf(UPDATE_BATCH, &attr).expect("the elements exist");
+    }
+}
+
+/// Deletes all tracked connections.
+///
+/// # Errors
+/// The node has no connection table.
+pub fn forget_flows(pin_dir: &Path) -> Result<usize, skep_bpf::Error> {
+    let kernel = skep_bpf::Inspector::open(pin_dir)?;
+    kernel.delete_connections(&kernel.connections()?)
 }
 
 /// Detaches the program of a pinned link, for example `pod_7`.
@@ -81,16 +105,28 @@ pub fn flush_flow_caches(pin_dir: &Path) {
 /// # Errors
 /// There is no such pinned link.
 pub fn detach(pin_dir: &Path, link: &str) -> io::Result<()> {
-    let fd = open(&pin_dir.join("links").join(link))?;
+    let path = pin_dir.join("links").join(link);
+    if let Some(ifindex) = link.rsplit('_').next().and_then(|it| it.parse().ok()).filter(|_| path.is_symlink()) {
+        return ingress_filter("del", ifindex, "");
+    }
+    let fd = open(&path)?;
     bpf(LINK_DETACH, &[fd.as_raw_fd() as u64]).map(drop)
 }
 
+/// Runs `tc filter` in the calling thread's network namespace, for kernels without tcx.
+fn ingress_filter(verb: &str, ifindex: u32, words: &str) -> io::Result<()> {
+    let name = nix::net::if_::if_indextoname(ifindex)?;
+    let mut tc = std::process::Command::new("tc");
+    tc.args(["filter", verb, "dev", &name.to_string_lossy(), "ingress"]).args(words.split_whitespace());
+    skep_testkit::cluster::read(&mut tc).map(drop).map_err(io::Error::other)
+}
+
 /// Attaches a third-party program, `firewall`, that drops every packet on an interface in the
-/// calling thread's network namespace. Closing the returned descriptor detaches it.
+/// calling thread's network namespace. The returned function detaches it there.
 ///
 /// # Errors
 /// The kernel returns an error.
-pub fn drop_all(ifindex: u32) -> io::Result<OwnedFd> {
+pub fn drop_all(ifindex: u32) -> io::Result<impl FnOnce() -> io::Result<()>> {
     const SCHED_CLS: u64 = 3;
     /// `r0 = TC_ACT_SHOT; exit`
     const CODE: [u64; 2] = [0x0000_0002_0000_00b7, 0x95];
@@ -100,7 +136,13 @@ pub fn drop_all(ifindex: u32) -> io::Result<OwnedFd> {
     let attr = [SCHED_CLS | 2 << 32, CODE.as_ptr() as u64, license.as_ptr() as u64, 0, 0, 0, name, 0];
     let program = owned(bpf(PROG_LOAD, &attr)?);
     let target = program.as_raw_fd() as u64 | u64::from(ifindex) << 32;
-    bpf(LINK_CREATE, &[target, TCX_INGRESS | BEFORE << 32, 0, 0]).map(owned)
+    let link = bpf(LINK_CREATE, &[target, TCX_INGRESS | BEFORE << 32, 0, 0]).map(owned);
+    if link.is_err() {
+        let path = format!("/sys/fs/bpf/firewall-{}", std::process::id());
+        bpf(OBJ_PIN, &[CString::new(&*path)?.as_ptr() as u64, program.as_raw_fd() as u64])?;
+        ingress_filter("add", ifindex, &format!("pref 1 bpf da pinned {path}")).and(std::fs::remove_file(&path))?;
+    }
+    Ok(move || link.map(drop).or_else(|_| ingress_filter("del", ifindex, "pref 1")))
 }
 
 /// Attaches an XDP program that passes every packet on an interface in the calling thread's network

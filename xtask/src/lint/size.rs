@@ -9,10 +9,9 @@ use crate::paths;
 use crate::shell::read;
 
 const LINES_MAX: usize = 800;
-const PROGRAM_LINES_MAX: usize = 150;
 const COMMENT_COLUMNS_MAX: usize = 100;
 
-/// Fails on Rust files over 800 lines, eBPF programs over 150, and comments that could be wrapped.
+/// Fails on Rust files over 800 lines, and comments that could be wrapped.
 pub(crate) fn check() -> Result<()> {
     let root = paths::root();
     let listed = read(std::process::Command::new("git").arg("-C").arg(&root).args([
@@ -26,9 +25,8 @@ pub(crate) fn check() -> Result<()> {
         let path = root.join(name);
         let text = fs::read_to_string(&path).unwrap_or_default();
         let lines = text.lines().count();
-        let most = if name.starts_with("ebpf/programs/src/bin/") { PROGRAM_LINES_MAX } else { LINES_MAX };
-        if lines > most {
-            violations.push(format!("{}: {lines} lines, at most {most}", relative(&path)));
+        if lines > LINES_MAX {
+            violations.push(format!("{}: {lines} lines, at most {LINES_MAX}", relative(&path)));
         }
         let wide = text.lines().enumerate().filter(|(_, line)| is_wide_comment(line));
         violations.extend(wide.map(|(index, _)| {

@@ -36,8 +36,8 @@ struct Host {
 }
 
 impl Tables for Host {
-    fn service(&self, key: &SvcKey) -> Option<Svc> {
-        self.services.borrow().get(key).copied()
+    fn service(&self, key: &SvcKey, into: &mut Svc) -> bool {
+        self.services.borrow().get(key).map(|frontend| *into = *frontend).is_some()
     }
     fn backend(&self, row: u32) -> Option<Backend> {
         if let Some((left, writer)) = self.race.get() {
@@ -123,6 +123,52 @@ fn pick(host: &Host) -> Choice {
     pick_at(host, VIP, 80, PROTO_TCP)
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Choice {
+    NotService,
+    NoBackend(Svc),
+    Raced(Svc),
+    Backend(Selected),
+}
+
+impl Selection {
+    const fn with(self, picked: Selected) -> Choice {
+        match self {
+            Self::Backend => Choice::Backend(picked),
+            Self::NotService => Choice::NotService,
+            Self::NoBackend => Choice::NoBackend(picked.frontend),
+            Self::Raced => Choice::Raced(picked.frontend),
+        }
+    }
+}
+
+fn lookup<T: Tables>(tables: &T, addr: Ip, port: Be16, proto: u8) -> Option<(SvcKey, Svc)> {
+    let (mut key, mut frontend) = (SvcKey { addr, port, proto, scope: SCOPE_EXTERNAL }, Svc::default());
+    find(tables, &mut key, &mut frontend).then_some((key, frontend))
+}
+
+fn choose<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc) -> Choice {
+    choose_near(tables, key, frontend, &Previous::default())
+}
+
+fn choose_sticky<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, last: (Ip, Be16), row: u32) -> Choice {
+    choose_near(tables, key, frontend, &Previous { known: true, addr: last.0, port: last.1, row })
+}
+
+fn choose_near<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, last: &Previous) -> Choice {
+    let mut picked = Selected { frontend, ..Selected::default() };
+    pick_near(tables, key, &mut picked, last, listed(&frontend)).with(picked)
+}
+
+fn choose_affine<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, client: Ip) -> Choice {
+    choose_for(tables, key, frontend, client, Previous::default())
+}
+
+fn choose_for<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, client: Ip, last: Previous) -> Choice {
+    let mut picked = Selected { frontend, ..Selected::default() };
+    crate::pick(tables, key, &mut picked, &client, last).with(picked)
+}
+
 #[test]
 fn other_addresses_ports_and_protocols_are_left_alone() {
     let host = host(1, 0, 2, 0);
@@ -134,7 +180,7 @@ fn other_addresses_ports_and_protocols_are_left_alone() {
 #[test]
 fn node_port_answers_at_the_nodes_addresses_only() {
     let host = host(1, 0, 2, 0);
-    let frontend = host.service(&key(VIP, 80)).unwrap();
+    let frontend = host.services.borrow()[&key(VIP, 80)];
     host.services.borrow_mut().insert(key(Ip::ANY_V4, 30_080), frontend);
     assert!(matches!(pick_at(&host, NODE, 30_080, PROTO_TCP), Choice::Backend(..)));
     assert_eq!(pick_at(&host, v4([192, 168, 0, 3]), 30_080, PROTO_TCP), Choice::NotService);
@@ -147,7 +193,7 @@ fn node_port_answers_at_the_nodes_addresses_only() {
 fn loopback_is_a_frontend_in_the_nodes_own_namespace_alone() {
     for loopback in [v4([127, 0, 0, 1]), Ip([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1])] {
         let host = host(1, 0, 2, 0);
-        let frontend = host.service(&key(VIP, 80)).unwrap();
+        let frontend = host.services.borrow()[&key(VIP, 80)];
         host.services.borrow_mut().insert(key(loopback, 8080), frontend);
         assert_eq!(pick_at(&host, loopback, 8080, PROTO_TCP), Choice::NotService, "a pod's own");
         host.at_node.set(true);
@@ -187,7 +233,7 @@ fn a_row_of_another_service_is_looked_up_again() {
 #[test]
 fn a_flow_stays_with_its_backend_while_it_is_listed() {
     let host = host(7, 4, 3, 0);
-    let frontend = host.service(&key(VIP, 80)).unwrap();
+    let frontend = host.services.borrow()[&key(VIP, 80)];
     let listed = (v4([10, 42, 0, 5]), Be16::new(8080));
     for row in [5, 99] {
         let Choice::Backend(picked) = choose_sticky(&host, &key(VIP, 80), frontend, listed, row) else { panic!() };
@@ -203,9 +249,8 @@ fn a_flow_stays_with_its_backend_while_it_is_listed() {
 #[test]
 fn only_a_udp_flow_stays_with_a_terminating_backend() {
     let (host, client, terminating) = (host(7, 0, 50, 1), Ip::of_cookie(1), v4([10, 42, 0, 50]));
-    let frontend = Svc { affinity_timeout_s: 60, ..host.service(&key(VIP, 80)).unwrap() };
-    let choose = |proto, last| match crate::choose_for(&host, &SvcKey { proto, ..key(VIP, 80) }, frontend, client, last)
-    {
+    let frontend = Svc { affinity_timeout_s: 60, ..host.services.borrow()[&key(VIP, 80)] };
+    let choose = |proto, last| match choose_for(&host, &SvcKey { proto, ..key(VIP, 80) }, frontend, client, last) {
         Choice::Backend(picked) => picked.backend.addr,
         other => panic!("{other:?}"),
     };
@@ -262,7 +307,7 @@ fn affinity_holds_for_its_time_and_while_the_backend_is_listed() {
         affinity_timeout_s: TIMEOUT_S as u32,
         ..host.services.borrow().get(&key).copied().unwrap()
     };
-    let choose = |host: &Host, client| match crate::choose_affine(host, &key, frontend(host), Ip::of_cookie(client)) {
+    let choose = |host: &Host, client| match choose_affine(host, &key, frontend(host), Ip::of_cookie(client)) {
         Choice::Backend(picked) => picked.backend.addr,
         other => panic!("{other:?}"),
     };
@@ -289,7 +334,7 @@ fn affinity_holds_for_its_time_and_while_the_backend_is_listed() {
 fn a_backend_is_certain_where_there_is_one_or_something_says_which() {
     let host = host(7, 0, 3, 0);
     let client = v4([192, 0, 2, 1]);
-    let frontend = host.service(&key(VIP, 80)).unwrap();
+    let frontend = host.services.borrow()[&key(VIP, 80)];
     let is_certain = |frontend: &Svc| crate::is_certain(&host, frontend, &client);
     assert!(!is_certain(&frontend));
     assert!(is_certain(&Svc { active: 1, terminating: 2, ..frontend }));
@@ -299,7 +344,7 @@ fn a_backend_is_certain_where_there_is_one_or_something_says_which() {
     assert!(is_certain(&by_table) && !is_certain(&frontend));
     let affine = Svc { affinity_timeout_s: 60, ..frontend };
     assert!(!is_certain(&affine), "the client is new");
-    crate::choose_affine(&host, &key(VIP, 80), affine, client);
+    choose_affine(&host, &key(VIP, 80), affine, client);
     assert!(is_certain(&affine));
 }
 
@@ -307,7 +352,7 @@ fn a_backend_is_certain_where_there_is_one_or_something_says_which() {
 fn least_connections_evens_out_the_load_for_each_weight() {
     let host = host(7, 0, 3, 1);
     host.rows.borrow_mut().iter_mut().zip([100, 100, 200, 100]).for_each(|(row, weight)| row.weight = weight);
-    let frontend = Svc { flags: SVC_LEAST_CONNECTIONS, ..host.service(&key(VIP, 80)).unwrap() };
+    let frontend = Svc { flags: SVC_LEAST_CONNECTIONS, ..host.services.borrow()[&key(VIP, 80)] };
     for _ in 0..4_000 {
         let Choice::Backend(picked) = choose(&host, &key(VIP, 80), frontend) else { panic!("no backend") };
         *host.connections.borrow_mut().entry(picked.backend.addr).or_default() += 1;

@@ -3,64 +3,93 @@ extern crate std;
 use std::vec::Vec;
 
 use proptest::prelude::*;
-use skep_abi::{Be16, Ip, PROTO_TCP};
 
 use super::*;
+use crate::packet::ETH_LEN;
+use crate::packet::tests::{UDP_8080_TO_53, flow, frame, frame6};
 
-#[test]
-fn fragments_of_ipv6_share_a_key_too() {
-    let part = |word: u16, payload: &[u8]| -> Flow {
-        let mut bytes = std::vec![0u8; 12];
-        bytes.extend([0x86, 0xdd, 0x60, 0, 0, 0, 0, 16, 44, 64]);
-        bytes.extend([0xfd; 32]);
-        bytes.extend([17, 0]);
-        bytes.extend(word.to_be_bytes());
-        bytes.extend([1, 2, 3, 4]);
-        bytes.extend(payload);
-        Flow::of(&bytes[..], &Frame::parse(&bytes[..]).unwrap().unwrap()).unwrap()
+/// The error that a router sends about a frame.
+pub(crate) fn error_about(sent: &[u8]) -> Vec<u8> {
+    let message = |kind| [&[kind, 0, 0, 0, 0, 0, 0, 0], &sent[ETH_LEN..]].concat();
+    let (mut error, from, to) = if sent[12] == 8 {
+        (frame(PROTO_ICMP, 0, &message(3)), 26..30, 30..34)
+    } else {
+        (frame6(PROTO_ICMPV6, &message(2)), 22..38, 38..54)
     };
-    let (first, later) = (part(1, &[0, 9, 0, 80]), part(1_449, &[]));
-    assert_eq!((first.part, first.dst_port.get()), (Part::First, 80));
-    assert_eq!((later.part, later.dst_port.get(), later.id), (Part::Later, 0, 0x0102_0304));
-    assert_eq!(first.fragment_key(), later.fragment_key());
+    error[to].copy_from_slice(&sent[from]);
+    error
+}
+
+fn ports(flow: &Flow) -> (u16, u16) {
+    (flow.tuple.src_port.get(), flow.tuple.dst_port.get())
 }
 
 #[test]
-fn fragments_share_a_key_and_only_the_first_has_ports() {
-    let datagram = |offset: u16, payload: &[u8]| -> Vec<u8> {
-        let [high, low] = offset.to_be_bytes();
-        let mut bytes = std::vec![0u8; 12];
-        bytes.extend([8, 0, 0x45, 0, 0, 0, 0x12, 0x34, high, low, 64, 17, 0, 0, 10, 0, 0, 1, 10, 0, 0, 2]);
-        bytes.extend(payload);
-        bytes
+fn only_a_bare_syn_an_init_or_a_datagram_opens() {
+    let opens = |proto, at: usize, value| {
+        let mut header = [0; 20];
+        header[at] = value;
+        flow(&frame(proto, 0, &header)).opens
     };
-    let parts: Vec<Flow> = [(0x2000, &[0, 9, 0, 80][..]), (0x2001, &[][..]), (0x0002, &[1][..])]
-        .into_iter()
-        .map(|(offset, payload)| {
-            let bytes = datagram(offset, payload);
-            Flow::of(&bytes[..], &Frame::parse(&bytes[..]).unwrap().unwrap()).unwrap()
-        })
-        .collect();
-    assert_eq!(parts.iter().map(|part| part.part).collect::<Vec<_>>(), [Part::First, Part::Later, Part::Later]);
-    assert_eq!(parts.iter().map(Flow::fragment_key).collect::<std::collections::HashSet<_>>().len(), 1);
-    assert_eq!((parts[0].dst_port.get(), parts[1].dst_port.get()), (80, 0));
+    assert_eq!([TCP_SYN, TCP_SYN | TCP_ACK, TCP_ACK].map(|flags| opens(PROTO_TCP, 13, flags)), [true, false, false]);
+    assert_eq!([1, 2, 0].map(|chunk| opens(PROTO_SCTP, 12, chunk)), [true, false, false]);
+    assert!(opens(PROTO_UDP, 0, 0));
+}
+
+#[test]
+fn an_echo_has_its_identifier_at_the_end_that_asked() {
+    let echo = |kind| [kind, 0, 0, 0, 0, 7, 0, 1];
+    let four = [8, 0].map(|kind| flow(&frame(PROTO_ICMP, 0, &echo(kind))));
+    for [request, reply] in [four, [128, 129].map(|kind| flow(&frame6(PROTO_ICMPV6, &echo(kind))))] {
+        assert_eq!((ports(&request), request.opens, ports(&reply), reply.opens), ((7, 0), true, (0, 7), false));
+    }
+}
+
+#[test]
+fn an_error_has_the_tuple_of_a_reply_to_the_quoted_packet() {
+    let extended = [&[PROTO_UDP, 0, 0, 0, 0, 0, 0, 0], &UDP_8080_TO_53[..]].concat();
+    for sent in [
+        frame(PROTO_UDP, 3, &UDP_8080_TO_53),
+        frame(PROTO_ICMP, 0, &[8, 0, 0, 0, 0, 7, 0, 1]),
+        frame(47, 0, &[1; 8]),
+        frame6(PROTO_UDP, &UDP_8080_TO_53),
+        frame6(60, &extended),
+    ] {
+        let error = flow(&error_about(&sent));
+        assert_eq!(
+            (error.transport, error.tuple, error.opens),
+            (Transport::Error, flow(&sent).tuple.reversed(), false)
+        );
+    }
+}
+
+#[test]
+fn an_error_for_another_host_or_about_a_later_fragment_belongs_to_no_flow() {
+    let mut sent = frame(PROTO_UDP, 0, &UDP_8080_TO_53);
+    let mut misdirected = error_about(&sent);
+    misdirected[33] = 9;
+    assert_eq!(flow(&misdirected).transport, Transport::Portless);
+    assert_eq!(flow(&error_about(&sent[..36])).transport, Transport::Truncated);
+    sent[21] = 1;
+    assert_eq!(flow(&error_about(&sent)).transport, Transport::Portless);
+}
+
+#[test]
+fn fragments_share_an_id_and_only_the_first_has_ports() {
+    let fragment = |proto, offset| {
+        let mut bytes = frame(proto, 0, &UDP_8080_TO_53);
+        bytes[18..22].copy_from_slice(&[0, 5, 0x20, offset]);
+        (IpHeader::parse(&bytes).unwrap().unwrap().id, ports(&flow(&bytes)))
+    };
+    let [first, later, other] = [fragment(PROTO_UDP, 0), fragment(PROTO_UDP, 1), fragment(PROTO_TCP, 1)];
+    assert_eq!((first.1, later), ((8080, 53), (first.0, (0, 0))));
+    assert_ne!(other.0, first.0);
 }
 
 proptest! {
     #[test]
-    fn both_directions_have_one_key(a: [u8; 16], b: [u8; 16], ports: (u16, u16)) {
-        let [src_port, dst_port] = [ports.0, ports.1].map(Be16::new);
-        let one = Flow { src: Ip(a), dst: Ip(b), src_port, dst_port, proto: PROTO_TCP, ..Flow::default() };
-        let other = Flow { src: Ip(b), dst: Ip(a), src_port: dst_port, dst_port: src_port, ..one };
-        prop_assert_eq!(one.key().0, other.key().0);
-        prop_assert!(a == b || one.key().1 != other.key().1);
-    }
-
-    #[test]
-    fn no_bytes_make_it_panic(bytes in prop::collection::vec(any::<u8>(), 0..120)) {
-        if let Ok(Some(frame)) = Frame::parse(&bytes[..]) {
-            let _ = Flow::of(&bytes[..], &frame);
-            let _ = Flow::reported(&bytes[..], frame.ip.l4, frame.ip.v4);
-        }
+    fn no_quote_makes_it_panic(mut quote in prop::collection::vec(any::<u8>(), 54..200), six: bool) {
+        (quote[12], quote[14]) = if six { (0x86, 0x60) } else { (8, 0x40 | quote[14] & 0x0f) };
+        flow(&error_about(&quote));
     }
 }

@@ -39,17 +39,16 @@ fn datagram() -> Vec<u8> {
 }
 
 fn answer(packet: &[u8], cause: Cause) -> Vec<u8> {
-    let frame = Frame::parse(packet).unwrap().unwrap();
+    let ip = IpHeader::parse(packet).unwrap().unwrap();
     let mut reply = Reply { bytes: [0xaa; REPLY_MAX], len: 0 };
-    refusal(packet, &frame, cause, &mut reply).unwrap();
+    refusal(packet, &ip, cause, &mut reply).unwrap();
     reply.bytes[..reply.len as usize].to_vec()
 }
 
-fn ends_are_turned(packet: &[u8], reply: &[u8]) -> Frame {
-    let (asked, answered) = (Frame::parse(packet).unwrap().unwrap(), Frame::parse(reply).unwrap().unwrap());
-    assert_eq!((answered.ip.src, answered.ip.dst), (asked.ip.dst, asked.ip.src));
-    let ((a, b), (c, d)) = (asked.macs(), answered.macs());
-    assert_eq!((a, b), (d, c));
+fn ends_are_turned(packet: &[u8], reply: &[u8]) -> IpHeader {
+    let (asked, answered) = (IpHeader::parse(packet).unwrap().unwrap(), IpHeader::parse(reply).unwrap().unwrap());
+    assert_eq!((answered.src, answered.dst), (asked.dst, asked.src));
+    assert_eq!((&packet[..6], &packet[6..12]), (&reply[6..12], &reply[..6]));
     answered
 }
 
@@ -79,11 +78,11 @@ fn a_segment_is_reset_with_the_numbers_that_its_sender_takes() {
 fn a_datagram_is_unreachable_and_quoted() {
     let four = v4(PROTO_UDP, &datagram());
     let bytes = answer(&four, Cause::Port);
-    let frame = ends_are_turned(&four, &bytes);
-    assert_eq!((frame.ip.proto, &bytes[34..36], &bytes[42..]), (PROTO_ICMP, &[3, 3][..], &four[14..42]));
+    let ip = ends_are_turned(&four, &bytes);
+    assert_eq!((ip.proto, &bytes[34..36], &bytes[42..]), (PROTO_ICMP, &[3, 3][..], &four[14..42]));
     assert_eq!((full(&[&bytes[14..34]]), full(&[&bytes[34..]])), (0, 0));
-    let inner = crate::embedded(&bytes[..], &frame.ip).unwrap().unwrap();
-    assert_eq!((inner.dst, inner.ends.dst.get()), (Ip::from_v4(Ip4(SERVICE)), 53));
+    let inner = crate::Flow::parse(&bytes, &ip).tuple.reversed();
+    assert_eq!((inner.dst, inner.dst_port.get()), (Ip::from_v4(Ip4(SERVICE)), 53));
 
     let six = v6(PROTO_UDP, &datagram());
     let bytes = answer(&six, Cause::Port);
@@ -127,10 +126,10 @@ fn what_stands_between_the_headers_is_quoted() {
     for len in [4, 12, 40] {
         let four = with_more(&v4(PROTO_UDP, &datagram()), &vec![1; len]);
         let bytes = answer(&four, Cause::TooBig(1_450));
-        let frame = ends_are_turned(&four, &bytes);
+        let ip = ends_are_turned(&four, &bytes);
         assert_eq!(bytes[42..], four[14..42 + len]);
         assert_eq!((full(&[&bytes[14..34]]), full(&[&bytes[34..]]), usize::from(bytes[17])), (0, 0, bytes.len() - 14));
-        assert_eq!(crate::embedded(&bytes[..], &frame.ip).unwrap().unwrap().ends.dst.get(), 53);
+        assert_eq!(crate::Flow::parse(&bytes, &ip).tuple.reversed().dst_port.get(), 53);
         let four = with_more(&v4(PROTO_TCP, &segment(TCP_SYN)), &vec![1; len]);
         let bytes = answer(&four, Cause::Port);
         assert_eq!((bytes.len(), &bytes[42..46]), (54, &0x105u32.to_be_bytes()[..]));

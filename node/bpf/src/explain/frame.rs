@@ -3,8 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use etherparse::PacketBuilder;
-use skep_abi::{Mac, PROTO_TCP, PROTO_UDP};
-use skep_logic::Frame;
+use skep_abi::{Mac, PROTO_SCTP, PROTO_TCP, PROTO_UDP};
+use skep_logic::{Flow, IpHeader};
 
 const HOPS: u8 = 64;
 const WINDOW: u16 = 64_240;
@@ -53,14 +53,14 @@ pub(super) fn set_macs(packet: &mut [u8], macs: [Mac; 2]) {
 
 /// The ends of a synthetic packet. Programs never turn it into anything but IP.
 pub(super) fn ends(packet: &[u8]) -> Ends {
-    let frame = Frame::parse(packet).ok().flatten().unwrap_or_default();
-    let ports = frame.ip.ports(packet).ok().flatten();
-    let [from, to] = ports.map_or([0; 2], |ports| [ports.src.get(), ports.dst.get()]);
+    let ip = IpHeader::parse(packet).ok().flatten().unwrap_or_default();
+    let tuple = matches!(ip.proto, PROTO_TCP | PROTO_UDP | PROTO_SCTP).then(|| Flow::parse(packet, &ip).tuple);
+    let [from, to] = tuple.map_or([0; 2], |tuple| [tuple.src_port.get(), tuple.dst_port.get()]);
     Ends {
-        source: SocketAddr::new(frame.ip.src.into(), from),
-        destination: SocketAddr::new(frame.ip.dst.into(), to),
-        proto: frame.ip.proto,
-        mac: frame.macs().0,
+        source: SocketAddr::new(ip.src.into(), from),
+        destination: SocketAddr::new(ip.dst.into(), to),
+        proto: ip.proto,
+        mac: packet.first_chunk().copied().unwrap_or_default(),
     }
 }
 

@@ -4,15 +4,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 
 use skep_abi::{
-    AffinityKey, BACKENDS, Be16, CONFIG_FOREIGN, Endpoint, IPCACHE, Ip, Metric, NAME_NODE, NAT, NAT_FORWARD, NODE_OWN,
-    NatKey, PROTO_UDP, PrefixKey, Remote, Svc,
+    AffinityKey, BACKENDS, Be16, CONFIG_FOREIGN, CT_INDEX, Endpoint, IPCACHE, Ip, Metric, NAME_NODE, NODE_OWN,
+    PROTO_UDP, PrefixKey, Remote, Svc, Tuple,
 };
 use skep_tables::MapEntry;
 
 use super::frame::{Ends, ends};
 use super::{Explainer, FIRST_PORT, Origin, Outcome, Question, Step, Verdict, entry, forwarded, step, stopped};
 use crate::Error;
-use crate::hook::{link_name, place};
+use crate::attach::link_name;
+use crate::hook::place;
 use crate::stack::{NoRoute, route};
 use crate::trial::Ran;
 
@@ -135,9 +136,8 @@ impl Explainer<'_> {
     fn via(&self, seen: &Ends, ran: &Ran) -> Result<Option<(&'static str, IpAddr)>, Error> {
         let source = Ip::from(seen.source.ip());
         if ran.counted.contains(&Metric::DsrForward) {
-            let is_own = |key: &NatKey| key.src == source && key.src_port.get() == seen.source.port();
-            let flow = self.trial.nat.dump()?.into_iter().find(|(key, _)| is_own(key));
-            return Ok(flow.map(|(_, flow)| ("whose backend answers the client directly", flow.dst.into())));
+            let flow = self.trial.ct_index.get(&tuple(seen.source, seen.destination, seen.proto))?;
+            return Ok(flow.map(|flow| ("whose backend answers the client directly", flow.to.dst.into())));
         }
         let leaves = self.remote(seen.destination.ip())?.is_none();
         let egress = self.kernel.maps.egress.get(&source)?.filter(|egress| leaves && !egress.via.is_none());
@@ -234,9 +234,9 @@ impl Explainer<'_> {
         if (before.source, before.destination) == (seen.source, seen.destination) {
             return Ok(());
         }
-        let key = nat_key(before.source, before.destination, before.proto);
-        let flow = self.trial.nat.get(&key)?;
-        let translation = flow.map(|flow| entry(NAT.name, &key, &flow));
+        let key = tuple(before.source, before.destination, before.proto);
+        let flow = self.trial.ct_index.get(&key)?;
+        let translation = flow.map(|flow| entry(CT_INDEX.name, &key, &flow));
         if before.destination == seen.destination {
             let decision = format!("masquerades it as {}", text(seen.source));
             steps.push(step(at, &decision, translation.into_iter().collect()));
@@ -248,7 +248,8 @@ impl Explainer<'_> {
         if before.source.ip() != seen.source.ip() {
             decision += &format!(", which sees {} as the client", seen.source.ip());
         }
-        let row = flow.and_then(|flow| Some((flow.row, self.rows.get(flow.row)?)));
+        let row = flow.and_then(|flow| self.trial.ct_rows.get(flow.row));
+        let row = row.and_then(|row| Some((row.backend, self.rows.get(row.backend)?)));
         let backend = row.map(|(row, backend)| entry(BACKENDS.name, &row, &backend));
         let entries = held.map(|(_, entry)| entry).into_iter().chain(backend).chain(translation);
         steps.push(step(at, &decision, entries.collect()));
@@ -325,7 +326,7 @@ impl Explainer<'_> {
         loop {
             // The first port is half of the range, so that an overflow starts again there.
             let port = self.port.fetch_add(1, Ordering::Relaxed) | FIRST_PORT;
-            if self.trial.nat.get(&nat_key(SocketAddr::new(source, port), to, proto))?.is_none() {
+            if self.trial.ct_index.get(&tuple(SocketAddr::new(source, port), to, proto))?.is_none() {
                 return Ok(port);
             }
         }
@@ -337,14 +338,13 @@ fn text(end: SocketAddr) -> String {
     if end.port() == 0 { end.ip().to_string() } else { end.to_string() }
 }
 
-fn nat_key(source: SocketAddr, destination: SocketAddr, proto: u8) -> NatKey {
-    NatKey {
+fn tuple(source: SocketAddr, destination: SocketAddr, proto: u8) -> Tuple {
+    Tuple {
         src: source.ip().into(),
         dst: destination.ip().into(),
         src_port: Be16::new(source.port()),
         dst_port: Be16::new(destination.port()),
         proto,
-        dir: NAT_FORWARD,
-        pad: [0; 2],
+        ..Tuple::default()
     }
 }

@@ -13,6 +13,7 @@ use skep_netmodel::{Algorithm, BackendState};
 use skep_tables::{MapEntry, decode_algorithm, decode_row};
 
 use super::{Explainer, Origin, Outcome, Question, Step, Verdict, entry, step, stopped};
+use crate::clock::now_ns;
 use crate::inspect::Maps;
 use crate::mapped::MappedRows;
 use crate::stack::in_netns;
@@ -46,8 +47,8 @@ impl Lookup<'_> {
 }
 
 impl Tables for Lookup<'_> {
-    fn service(&self, key: &SvcKey) -> Option<Svc> {
-        self.maps.services.get(key).ok().flatten()
+    fn service(&self, key: &SvcKey, into: &mut Svc) -> bool {
+        self.maps.services.get(key).ok().flatten().map(|frontend| *into = frontend).is_some()
     }
 
     fn backend(&self, row: u32) -> Option<Backend> {
@@ -103,14 +104,6 @@ impl Tables for Lookup<'_> {
     }
 
     fn keep_affinity(&self, _key: &AffinityKey, _last: &Affinity) {}
-}
-
-/// Nanoseconds of the clock that programs use.
-pub(crate) fn now_ns() -> u64 {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the buffer is a valid timespec, which the call fills.
-    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut time) };
-    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
 impl Explainer<'_> {

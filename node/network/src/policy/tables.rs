@@ -60,10 +60,6 @@ impl PolicyTables {
         self.directory.get_or_init(|| directory);
     }
 
-    pub(crate) fn datapath(&self) -> &Datapath {
-        &self.datapath
-    }
-
     /// Adds a pod on this node. When this returns, the pod is isolated if a policy selects it or
     /// may select it. If the pod is `known` from an earlier daemon, its old policy stays in force
     /// until all objects have been listed.

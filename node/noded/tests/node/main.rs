@@ -221,7 +221,7 @@ async fn shown(place: &Place) {
     let programs = client.list_programs(v1::ListProgramsRequest {}).await.unwrap().into_inner().programs;
     let attached: Vec<&str> = programs.iter().map(|one| one.attached.as_str()).collect();
     assert!(attached.contains(&format!("cgroup connect4 {}", place.cgroup()).as_str()), "{attached:?}");
-    assert_eq!(attached.iter().filter(|one| one.starts_with("tcx ingress skp")).count(), 2, "{attached:?}");
+    assert_eq!(attached.iter().filter(|one| one.contains(" ingress skp")).count(), 2, "{attached:?}");
     let status = client.get_status(v1::GetStatusRequest {}).await.unwrap().into_inner();
     assert_eq!((status.services, status.endpoints), (1, 2));
     assert!(!client.list_maps(v1::ListMapsRequest {}).await.unwrap().into_inner().maps.is_empty());

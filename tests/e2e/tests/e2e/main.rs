@@ -15,6 +15,7 @@ mod clients;
 mod clock;
 mod clouds;
 mod cluster_policy;
+mod conntrack;
 mod custom;
 mod dashboard;
 mod devices;

@@ -1,22 +1,34 @@
 //! Kills a daemon under load and starts its successor, of the same or a later release.
 
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+
 use anyhow::{Result, ensure};
 use serde_json::Value;
 use skep_e2e::{TestCluster, WITHIN};
-use skep_testkit::wait_until;
+use skep_testkit::cluster::netns_names;
+use skep_testkit::{Netns, wait_until};
 
 use crate::{ROLLOUT, ask, serve_echo, wait_for_agreement};
 
 /// The clients: over HTTP and UDP, with a new connection for each request and with a persistent
-/// one.
-const LOADS: [(&str, &str); 4] =
-    [("http", ""), ("http-kept", ", --keep"), ("udp", ", --udp"), ("udp-kept", ", --udp, --keep")];
+/// one. The last two are translated per packet.
+const LOADS: [(&str, &str); 6] = [
+    ("http", ""),
+    ("http-kept", ", --keep"),
+    ("udp", ", --udp"),
+    ("udp-kept", ", --udp, --keep"),
+    ("packet", ""),
+    ("packet-kept", ", --keep"),
+];
 /// The number of requests that each client must send between two checks.
 const REQUESTS: u64 = 100;
 
 fn load((name, more): (&str, &str)) -> String {
+    let translation = if name.starts_with("packet") { "packet" } else { "socket" };
     format!(
-        "apiVersion: v1\nkind: Pod\nmetadata: {{name: load-{name}}}\nspec:\n  terminationGracePeriodSeconds: 1\n  containers:\n  \
+        "apiVersion: v1\nkind: Pod\nmetadata: {{name: load-{name}, annotations: {{network.skep.io/service-translation: {translation}}}}}\n\
+         spec:\n  terminationGracePeriodSeconds: 1\n  containers:\n  \
          - name: load\n    image: skep-echo:v1\n    args: [load, --target, \"$(ECHO_SERVICE_HOST):$(ECHO_SERVICE_PORT)\", \
          --rate, \"50\", --timeout-ms, \"30000\", --progress{more}]\n---\n"
     )
@@ -46,6 +58,33 @@ fn all_go_on(test: &TestCluster) -> Result<()> {
     Ok(())
 }
 
+/// Opens two connections between the outside and a pod that echoes and has a policy: one to a node
+/// port, and one that is masqueraded.
+fn open_idle_connections(test: &TestCluster, name: &str) -> Result<[TcpStream; 2]> {
+    let outside = Netns::existing(&netns_names(name)[1]);
+    let node = test.cluster.kubectl(&["get", "nodes", "-o", "jsonpath={.items[0].status.addresses[0].address}"])?;
+    let connect = |port: u16| -> Result<_> { Ok(outside.enter(|| TcpStream::connect((node.as_str(), port)))??) };
+    let own = connect(30_080)?.local_addr()?.ip();
+    let listener = outside.enter(|| TcpListener::bind((own, 7)))??;
+    test.apply(&format!(
+        "---\n{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: cat}}, \
+         spec: {{podSelector: {{matchLabels: {{run: cat}}}}, ingress: [{{ports: [{{port: 7}}]}}]}}}}\n\
+         ---\n{{apiVersion: v1, kind: Service, metadata: {{name: cat}}, \
+         spec: {{type: NodePort, selector: {{run: cat}}, ports: [{{port: 7, nodePort: 30007}}]}}}}\n\
+         ---\n{{apiVersion: v1, kind: Pod, metadata: {{name: cat, labels: {{run: cat}}}}, spec: {{terminationGracePeriodSeconds: 1, \
+         containers: [{{name: c, image: 'busybox:1', command: [sh, -c, 'nc {own} 7 -e cat & nc -ll -p 7 -e cat']}}]}}}}"
+    ))?;
+    test.wait_until("the node port", || connect(30_007).is_ok())?;
+    let mut streams = [connect(30_007)?, listener.accept()?.0];
+    streams.iter_mut().try_for_each(echo).map(|()| streams)
+}
+
+fn echo(stream: &mut TcpStream) -> Result<()> {
+    stream.set_read_timeout(Some(WITHIN))?;
+    stream.write_all(b"?")?;
+    Ok(stream.read_exact(&mut [0])?)
+}
+
 /// If `SKEP_FORMER` names the binary of an earlier release, the cluster starts with it and then
 /// switches to the current one.
 #[test]
@@ -54,6 +93,7 @@ fn killed_daemon_leaves_traffic_running_and_its_successor_adopts_all() -> Result
     serve_echo(&test)?;
     test.apply(&LOADS.map(load).concat())?;
     all_go_on(&test)?;
+    let mut idle = open_idle_connections(&test, "e2e-kill")?;
     let containers = ["get", "pods", "-o", "jsonpath={.items[*].status.containerStatuses[*].containerID}"];
     let before = test.cluster.kubectl(&containers)?;
     let address = test.cluster.kubectl(&["get", "service", "echo", "-o", "jsonpath={.spec.clusterIP}"])?;
@@ -71,6 +111,7 @@ fn killed_daemon_leaves_traffic_running_and_its_successor_adopts_all() -> Result
     test.upgrade()?;
     assert_eq!(test.cluster.kubectl(&containers)?, before, "no container was restarted");
     wait_for_agreement(&test)?;
+    idle.iter_mut().try_for_each(echo)?;
     all_go_on(&test)?;
     test.cluster.kubectl(&["scale", "deployment/echo", "--replicas=4"])?;
     test.cluster.kubectl(ROLLOUT)?;

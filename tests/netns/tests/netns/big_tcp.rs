@@ -50,6 +50,9 @@ fn carries_big_packets(client: &Netns, mut stream: TcpStream) {
 
 #[test]
 fn big_tcp_packets_are_forwarded_and_translated() {
+    // IPv4 has BIG TCP since Linux 6.3.
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let first_family = usize::from(release.starts_with("6.1.") || release.starts_with("6.2."));
     for routing in [Native, Vxlan] {
         let cluster = Cluster::new(&Setup { routing, ..Setup::default() });
         if routing == Vxlan && !cluster.nodes.iter().all(|node| allow_big_packets(&node.netns, skep_cni::OVERLAY)) {
@@ -62,7 +65,7 @@ fn big_tcp_packets_are_forwarded_and_translated() {
         }
         enter_at(&cluster, 1);
         let pod = &cluster.pod(1, 0).netns;
-        for (family, outside) in [OUTSIDE, OUTSIDE_V6].into_iter().enumerate() {
+        for (family, outside) in [OUTSIDE, OUTSIDE_V6].into_iter().enumerate().skip(first_family) {
             for to in [cluster.pod(0, 0).addresses[family], outside] {
                 carries_big_packets(pod, call(pod, to).unwrap().2);
             }

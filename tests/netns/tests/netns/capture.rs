@@ -42,7 +42,6 @@ fn packets_are_captured_before_and_after_translation_with_their_verdict() {
             format!("{pod} > {CLIENT} pod_egress, before translation: redirected (node_port_reverse)"),
             format!("{NODE} > {CLIENT} pod_egress, after translation: redirected (node_port_reverse)"),
         ];
-        // The later ones come from the flow cache.
         for _ in 0..4 {
             ask_udp(&socket, AT).unwrap();
             assert_eq!(captured(&mut capture), expected);

@@ -153,9 +153,10 @@ fn a_pod_behind_another_link() {
     let kernel = stage.world.datapath().inspect();
     let held = kernel.endpoints().unwrap().into_iter().find(|row| row.address == stage.world.pods[0].address).unwrap();
     let (host_mac, pod_mac) = (held.host_mac, held.pod_mac);
-    let wrong = Endpoint { ifindex: held.ifindex + 100, id: held.id, host_mac, pod_mac, flags: 0, netns: 0 };
+    let wrong =
+        Endpoint { namespace: 0, ifindex: held.ifindex + 100, id: held.id, host_mac, pod_mac, flags: 0, netns: 0 };
     write_element(stage.world.pin_dir(), &ENDPOINTS, &Ip::from(held.address), &wrong).unwrap();
-    assert!(stage.verify().iter().any(|text| text.starts_with("PROGRAMS tcx")), "{:?}", stage.verify());
+    assert!(stage.verify().iter().any(|text| text.starts_with("PROGRAMS tc")), "{:?}", stage.verify());
     stage.world.adopt_pod(0).unwrap();
     stage.repair();
 }
@@ -165,10 +166,10 @@ fn a_foreign_program() {
     let stage = Stage::new();
     let link = stage.world.pods[0].ifindex;
     let foreign = stage.world.node.enter(|| drop_all(link).unwrap()).unwrap();
-    stage.finds("PROGRAMS tcx ingress test/pod0", "is not Skep's and runs before pod_egress: it may drop anything");
+    stage.finds("PROGRAMS tc ingress test/pod0", "is not Skep's and runs before pod_egress: it may drop anything");
     let found = stage.verify();
     assert!(found[0].contains("firewall (id "), "{found:?}");
-    drop(foreign);
+    stage.world.node.enter(foreign).unwrap().unwrap();
     // The kernel frees the bpf link a moment later.
     skep_testkit::wait_until("the program is gone", std::time::Duration::from_secs(10), || {
         Ok(stage.verify().is_empty())
@@ -190,8 +191,9 @@ fn a_foreign_program() {
 #[test]
 fn a_detached_link() {
     let stage = Stage::new();
-    detach(stage.world.pin_dir(), &format!("pod_{}", stage.world.pods[0].ifindex)).unwrap();
-    stage.finds("PROGRAMS tcx ingress test/pod0", "pod_egress is not attached");
+    let (pins, link) = (stage.world.pin_dir(), format!("pod_{}", stage.world.pods[0].ifindex));
+    stage.world.node.enter(|| detach(pins, &link)).unwrap().unwrap();
+    stage.finds("PROGRAMS tc ingress test/pod0", "pod_egress is not attached");
     stage.repair();
     detach(stage.world.pin_dir(), "cgroup_connect4").unwrap();
     let answer = stage.finds("PROGRAMS cgroup connect4", "connect4 is not attached");

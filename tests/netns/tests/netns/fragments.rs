@@ -37,12 +37,10 @@ fn fragments_go_with_the_first_of_them() {
             assert!(echo[..block.len()] == block, "{to}: the datagram changes");
         }
         let other = datagrams_at(asks, 0, (to, 9_999).into());
-        let first = node.counter(Metric::DropIngressPolicy);
-        // Up to 13 fragments of 1,500 bytes follow the first.
-        rises(node, Metric::DropFragment, 13, || {
+        // 13 fragments of 1,500 bytes follow the first.
+        rises(node, Metric::DropIngressPolicy, 14, || {
             other.send(&block).unwrap();
         });
-        assert_eq!(node.counter(Metric::DropIngressPolicy) - first, 1, "{to}");
     }
 }
 
@@ -98,9 +96,9 @@ pub(crate) fn raw_here(own: IpAddr, protocol: u8) -> UdpSocket {
     socket
 }
 
-/// An SCTP header (RFC 9260, 3.1) and an empty chunk. Nobody verifies the checksum.
+/// An SCTP header (RFC 9260, 3.1) and an empty INIT, or the server's INIT ACK. It has no checksum.
 fn packet(from: u16, to: u16) -> Vec<u8> {
-    [&from.to_be_bytes()[..], &to.to_be_bytes(), &[0; 8], &[1, 0, 0, 4]].concat()
+    [&from.to_be_bytes()[..], &to.to_be_bytes(), &[0; 8], &[1 + u8::from(from == SCTP_PORT), 0, 0, 4]].concat()
 }
 
 /// Source and destination port of the next packet. IPv4 sockets also return the IP header.

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use etherparse::{NetSlice, SlicedPacket};
 use skep_abi::Ip;
-use skep_logic::Frame;
+use skep_logic::{Flow, IpHeader, Transport};
 use skep_netmodel::RoutingMode;
 use skep_netns::{Cluster, Member, POD_PORT, Setup, call};
 use skep_testkit::packet::{Ends, Packets};
@@ -97,10 +97,10 @@ fn foresee(program: &str, node: &Member, packet: &[u8]) -> Option<i32> {
     let from_pod = program.starts_with("pod_");
     let from_link = program.starts_with("host_ingress");
     let is_tagged = matches!(packet.get(12..14), Some([0x81, 0x00] | [0x88, 0xa8]));
-    let frame = match Frame::parse(packet) {
+    let header = match IpHeader::parse(packet) {
         Err(_) => return Some(DROP),
         Ok(None) => return Some(if from_pod || (from_link && is_tagged) { DROP } else { NEXT }),
-        Ok(Some(frame)) => frame,
+        Ok(Some(header)) => header,
     };
     let is_of = |pod: &skep_netns::MemberPod, ip: &Ip| pod.addresses.iter().any(|own| Ip::from(*own) == *ip);
     let is_local = |ip: &Ip| node.pods.iter().any(|pod| is_of(pod, ip));
@@ -109,21 +109,23 @@ fn foresee(program: &str, node: &Member, packet: &[u8]) -> Option<i32> {
     }
     if from_pod {
         let own = &node.pods[0];
-        let spoofed = !is_of(own, &frame.ip.src) || frame.macs().1 != own.attachment.pod_mac.0;
-        if frame.ip.dst.is_multicast() || spoofed {
+        let spoofed = !is_of(own, &header.src) || packet[6..12] != own.attachment.pod_mac.0;
+        let flow = Flow::parse(packet, &header);
+        let blames_another = flow.transport == Transport::Error && flow.tuple.src != header.src;
+        if header.dst.is_multicast() || spoofed || blames_another {
             return Some(DROP);
         }
     }
-    let source = IpAddr::from(frame.ip.src);
+    let source = IpAddr::from(header.src);
     if from_link && POD_RANGES.iter().any(|range| range.parse::<ipnet::IpNet>().unwrap().contains(&source)) {
         return Some(DROP);
     }
     if program.starts_with("host_egress") {
-        let is_node = node.spec.addresses.iter().any(|own| Ip::from(*own) == frame.ip.src);
-        return (!is_node && !is_local(&frame.ip.src)).then_some(NEXT);
+        let is_node = node.spec.addresses.iter().any(|own| Ip::from(*own) == header.src);
+        return (!is_node && !is_local(&header.src)).then_some(NEXT);
     }
-    let has_hop = frame.hop([0; 6], [0; 6]).is_some();
-    is_local(&frame.ip.dst).then_some(if has_hop { REDIRECT } else { NEXT })
+    let has_hop = header.hops() > 1;
+    is_local(&header.dst).then_some(if has_hop { REDIRECT } else { NEXT })
 }
 
 /// Whether the kernel runs a program on such a frame. It requires the complete IP header.

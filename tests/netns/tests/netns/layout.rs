@@ -66,7 +66,7 @@ fn a_pinned_map_of_another_layout_is_not_read() {
     world.datapath = None;
     lengthen(&world, "ENDPOINTS");
     let error = Inspector::open(world.pin_dir()).unwrap_err().to_string();
-    let why = "has value size 36, this version needs 28: another version of the daemon manages the node";
+    let why = "has value size 48, this version needs 40: another version of the daemon manages the node";
     assert!(error.ends_with(why), "{error}");
 }
 
@@ -81,7 +81,7 @@ fn programs_switch_to_migrated_maps_once_they_are_populated() {
     let from_outside = world.outside(|| call_tcp(&world.client, SocketAddrV4::new(NODE, 30_080)).unwrap().2);
     let mut streams = [from_outside, call_tcp(&world.pods[0].netns, VIP).unwrap().2];
     world.datapath = None;
-    for map in ["SVC", "ENDPOINTS", "NAT"] {
+    for map in ["SVC", "ENDPOINTS", "AFFINITY"] {
         lengthen(&world, map);
     }
     // A program that is pinned under an unknown name must be detached.

@@ -76,7 +76,7 @@ fn a_map_without_room_for_a_table_grows() {
     world.datapath().apply_services(last).unwrap();
     let inspector = world.datapath().inspect();
     let map = inspector.maps().unwrap().into_iter().find(|row| row.name == "MAGLEV").unwrap();
-    assert_eq!(map.max_entries, 2 * skep_abi::MAGLEV.entries);
+    assert!(map.max_entries >= 2 * skep_abi::MAGLEV.entries);
     let rows = inspector.services().unwrap();
     assert_eq!(rows.len(), all.len());
     assert!(rows.iter().all(|row| row.maglev_slots == SLOTS && row.maglev_valid));

@@ -24,12 +24,9 @@ fn programs_load_within_their_budget() {
         println!("{name:13} {:20} {:6} verified, {:5} bytes of code", row.attach, row.verified_insns, row.jited_bytes);
     }
     assert_eq!(loaded.keys().map(String::as_str).collect::<Vec<_>>(), budget.keys().copied().collect::<Vec<_>>());
-    let exceeded = [0, 1].map(|column| {
-        let over =
-            loaded.iter().filter(|(name, row)| row.verified_insns > budget[name.as_str()].verified_insns[column]);
-        over.map(|(name, _)| name).collect::<Vec<_>>()
-    });
-    assert!(exceeded.iter().any(Vec::is_empty), "programs over budget, by column of budget.txt: {exceeded:?}");
+    for (name, row) in &loaded {
+        assert!(row.verified_insns <= budget[name.as_str()].verified_insns, "{name} is over its budget in budget.txt");
+    }
 }
 
 #[test]

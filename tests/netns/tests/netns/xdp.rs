@@ -6,7 +6,7 @@ use std::os::fd::IntoRawFd as _;
 use skep_abi::Metric;
 use skep_bpf::Xdp;
 use skep_cni::Uplink;
-use skep_netmodel::{Backend, Protocol};
+use skep_netmodel::{Backend, Protocol, RoutingMode};
 use skep_netns::{
     Cluster, LINK, Member, Offload, POD_PORT, Setup, ask, backend, call_at, datagrams_at, moved, node_port, service,
     set_offload, there_and_back, xdp_pass_all,
@@ -14,6 +14,7 @@ use skep_netns::{
 use skep_testkit::packet::{Ends, Packets};
 
 use crate::mtu::{learns, unfragmented};
+use crate::policy::rises;
 use crate::route_mtu::Routes;
 use crate::sizes::is_echoed;
 
@@ -34,7 +35,7 @@ fn cluster() -> Cluster {
 }
 
 /// As [`cluster`], with hosts that compute checksums themselves, as on a real network.
-fn wired() -> Cluster {
+pub(crate) fn wired() -> Cluster {
     let cluster = cluster();
     for netns in [&cluster.outside, &cluster.nodes[1].netns] {
         set_offload(netns, LINK, Offload::Checksums, false);
@@ -80,6 +81,18 @@ fn xdp_forwards_packets_of_known_flows() {
             assert_eq!(sent_on > 0, to == 1, "{place}: {sent_on}");
         }
     }
+}
+
+#[test]
+fn xdp_forwards_nothing_to_the_tunnel_port() {
+    let cluster = Cluster::new(&Setup { routing: RoutingMode::Vxlan, xdp: Xdp::Native, ..Setup::default() });
+    let node = &cluster.nodes[0];
+    set_offload(&cluster.outside, LINK, Offload::Checksums, false);
+    // XDP needs the neighbour.
+    skep_netns::call(&node.netns, cluster.pod(1, 0).addresses[0]).unwrap();
+    serve(&cluster, |family| vec![backend(cluster.nodes[1].spec.addresses[family], skep_abi::TUNNEL_PORT)]);
+    let socket = datagrams_at(&cluster.outside, 0, SocketAddr::new(node.spec.addresses[0], PORT));
+    rises(node, Metric::DropTunnelPort, 10, || (0..10).for_each(|_| drop(socket.send(b"who"))));
 }
 
 /// A partial checksum cannot be updated like a complete one.
@@ -132,7 +145,7 @@ fn flows_survive_a_change_of_xdp_mode() {
     for xdp in [Xdp::Native, Xdp::Off, Xdp::Native, Xdp::Auto] {
         cluster.nodes[0].kill();
         there_and_back(&mut stream, 100_000);
-        cluster.nodes[0].revive_with(xdp).unwrap();
+        cluster.nodes[0].revive_with(|options| options.xdp = xdp).unwrap();
         let programs = cluster.nodes[0].datapath().inspect().programs().unwrap();
         // With `Auto`, a veth has no XDP program.
         assert_eq!(programs.iter().any(|row| row.attach == "xdp"), xdp == Xdp::Native, "{xdp}");
@@ -148,17 +161,16 @@ fn pins_with_former_names_are_adopted() {
     let node = &mut cluster.nodes[0];
     let id = |node: &Member| {
         let maps = node.datapath().inspect().maps().unwrap();
-        maps.iter().find(|map| map.name == "CT_CACHE").unwrap().id
+        maps.iter().find(|map| map.name == "SVC_STATS").unwrap().id
     };
     let before = id(node);
     node.kill();
     let (maps, links) = (node.pin_dir().join("maps"), node.pin_dir().join("links"));
-    std::fs::rename(maps.join("CT_CACHE"), maps.join("CT_BRIEF")).unwrap();
     std::fs::rename(maps.join("SVC_STATS"), maps.join("FIGURES")).unwrap();
     let names = std::fs::read_dir(&links).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let link = names.into_iter().find(|name| name.starts_with("xdp_")).unwrap();
     std::fs::rename(links.join(&link), links.join(link.replace("xdp_", "edge_"))).unwrap();
-    node.revive_with(Xdp::Native).unwrap();
+    node.revive_with(|options| options.xdp = Xdp::Native).unwrap();
     assert_eq!(id(node), before);
     assert!(links.join(link).exists());
 }
@@ -173,7 +185,11 @@ fn auto_mode_attaches_xdp_if_the_driver_supports_it() {
         node.serve_links(&[Uplink { name: name.to_owned(), index, addresses: Vec::new(), gateway_v6: None, is_veth }])
             .unwrap();
         let programs = node.datapath().inspect().programs().unwrap();
-        programs.iter().filter(|row| row.ifindex == Some(index)).map(|row| row.attach.clone()).collect::<Vec<_>>()
+        programs
+            .iter()
+            .filter(|row| row.ifindex == Some(index))
+            .map(|row| row.attach.replace("clsact", "tcx"))
+            .collect::<Vec<_>>()
     };
     let at_tcx = ["tcx egress", "tcx ingress"];
     assert_eq!(serve(LINK, true), at_tcx);

@@ -54,6 +54,7 @@ fn a_resolved_address_is_allowed_for_its_ttl_and_its_connections_stay() {
     assert_eq!((row().name.as_str(), row().patterns.concat().as_str()), ("a.b.example.net", "*.example.net"));
 
     wait_until("the end of the TTL", WITHIN, || Ok(row().ttl_s == 0)).unwrap();
+    there_and_back(&mut open, 1_000);
     assert_denied(&stage, 0);
     // Any change has the open connection evaluated again.
     stage.set_pod("z", "c", json!({"pod": "other"}));

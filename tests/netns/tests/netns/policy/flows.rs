@@ -5,8 +5,7 @@ use std::net::{SocketAddrV4, UdpSocket};
 use std::time::Duration;
 
 use serde_json::json;
-use skep_abi::{CT_WAYS, Metric};
-use skep_bpf::Sweep;
+use skep_abi::Metric;
 use skep_netns::{call_tcp, counter};
 
 use super::Stage;
@@ -29,9 +28,9 @@ fn an_open_connection_follows_the_policy() {
     stage.write();
     let (_, _, mut stream) = call_tcp(&stage.world.pods[1].netns, to).unwrap();
     ping(&mut stream).unwrap();
-    let flows = stage.world.datapath().inspect().flows().unwrap();
-    let flow = flows.iter().find(|flow| flow.source_port == stream.local_addr().unwrap().port()).unwrap();
-    assert_eq!((flow.state, flow.destination_port), ("established", 80));
+    let flows = stage.world.datapath().inspect().connections().unwrap();
+    let flow = flows.iter().find(|flow| flow.before[0].port() == stream.local_addr().unwrap().port()).unwrap();
+    assert_eq!((flow.state, flow.before[1].port()), ("established", 80));
 
     stage.set_policy("x", "policy", &nobody);
     stage.write();
@@ -39,8 +38,8 @@ fn an_open_connection_follows_the_policy() {
     stream.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
     ping(&mut stream).unwrap_err();
     assert!(counter(&stage.world, Metric::DropIngressPolicy) > before);
-    let flows = stage.world.datapath().inspect().flows().unwrap();
-    assert!(flows.iter().any(|flow| flow.state == "denied" && !flow.in_ct), "{flows:?}");
+    let flows = stage.world.datapath().inspect().connections().unwrap();
+    assert!(flows.iter().any(|flow| flow.verdict == "denied"), "{flows:?}");
 
     // TCP sends lost data again.
     stage.set_policy("x", "policy", &from_b);
@@ -63,15 +62,15 @@ fn a_pod_that_floods_takes_no_flow_of_its_neighbours() {
     stage.write();
     let to = SocketAddrV4::new(stage.address("x", "a"), 80);
     let mut streams: Vec<_> = (0..5).map(|_| call_tcp(&stage.world.pods[1].netns, to).unwrap().2).collect();
-    // 4 sockets send to 60,000 ports of the same pod. Each flow is allowed, and only ICMP errors
+    // Sockets send to 60,000 ports of the same pod. Each flow is allowed, and only ICMP errors
     // answer.
     let flooder = &stage.world.pods[4].netns;
     let victim = stage.address("x", "a");
-    let size = skep_abi::CT_CACHE.entries as usize * CT_WAYS;
+    let size = stage.world.options().sizes.connections as usize;
     let mut sent = 0usize;
     flooder
         .enter(|| {
-            for _ in 0..4 {
+            for _ in 0..=size / 60_000 {
                 let socket = UdpSocket::bind(("0.0.0.0", 0)).unwrap();
                 for port in 1_000..61_000u16 {
                     sent += usize::from(socket.send_to(b"flood", (victim, port)).is_ok());
@@ -79,15 +78,10 @@ fn a_pod_that_floods_takes_no_flow_of_its_neighbours() {
             }
         })
         .unwrap();
-    assert!(sent > 2 * size, "{sent} datagrams against a table of {size}");
+    assert!(sent > size, "{sent} datagrams against a table of {size}");
     streams.iter_mut().for_each(|stream| ping(stream).unwrap());
-    let flows = stage.world.datapath().inspect().flows().unwrap();
-    let cached = flows.iter().filter(|flow| !flow.in_ct).count();
-    assert!(cached > size / 2, "the flood was tracked: {cached}");
-    let in_ct = flows.len() - cached;
-    assert!(in_ct > 0, "nearly all of the neighbour's had to make room");
-    let round = stage.world.datapath().sweep_flows(&mut Sweep::default(), 1_000).unwrap();
-    assert_eq!((round.finished, round.seen, round.deleted), (true, in_ct, 0));
+    call_tcp(&stage.world.pods[1].netns, to).unwrap();
+    assert!(stage.world.datapath().inspect().connection_counts().unwrap().open > 10_000, "the flood was tracked");
 }
 
 #[test]

@@ -32,7 +32,10 @@ struct Stage {
 
 impl Stage {
     fn new(routing: RoutingMode) -> Self {
-        let cluster = Cluster::new(&Setup { routing, ..Setup::default() });
+        Self::on(Cluster::new(&Setup { routing, ..Setup::default() }))
+    }
+
+    fn on(cluster: Cluster) -> Self {
         let mut model = PolicyModel::new([]).with_failsafe(vec![FAILSAFE[2]]);
         model.set_complete();
         for (node, pod) in cluster.nodes.iter().map(|node| (&node.spec.name, &node.pods[0])) {
@@ -179,6 +182,17 @@ fn node_ports_are_judged_as_the_client_calls_them() {
             }
         }
     }
+}
+
+#[test]
+fn a_flow_that_xdp_forwards_is_denied_too() {
+    let mut stage = Stage::on(crate::xdp::wired());
+    let remote = backend(stage.cluster.pod(1, 0).addresses[0], POD_PORT);
+    stage.node().datapath().apply_services(&[service("udp", Protocol::Udp, &[node_port(30_000)], &[remote])]).unwrap();
+    let socket = datagrams_at(&stage.cluster.outside, 0, (stage.node().spec.addresses[0], 30_000).into());
+    rises(stage.node(), Metric::XdpForward, 1, || (0..10).for_each(|_| drop(ask(&socket).unwrap())));
+    stage.set("ingress", &outside(), OPEN, &json!({}));
+    rises(stage.node(), INGRESS, 10, || (0..10).for_each(|_| drop(socket.send(b"who"))));
 }
 
 #[test]

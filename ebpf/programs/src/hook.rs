@@ -1,0 +1,13 @@
+//! The programs, by where they are attached.
+
+mod capture;
+mod cgroup;
+mod host;
+mod l3;
+mod maintenance;
+mod pod;
+mod sock_addr;
+mod sock_ops;
+mod tc;
+mod wireguard;
+mod xdp;

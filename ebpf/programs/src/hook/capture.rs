@@ -1,0 +1,111 @@
+//! Packet capture. Each packet is copied before the program runs, because the filter may only match
+//! after the translation. Without a capture, the only cost is reading one word.
+
+use aya_ebpf::bindings::BPF_RB_NO_WAKEUP;
+use aya_ebpf::btf_maps::PerCpuArray;
+use aya_ebpf::macros::btf_map;
+use skep_abi::{Be16, Ip, PacketHeader, SNAP_LEN_MAX, Stage, SvcKey, TcProgram, Tuple};
+use skep_global::global;
+use skep_logic::{Flow, IpHeader, Packet as _, Transport};
+
+use crate::kernel::now_ns;
+use crate::kernel::skb::{Skb, bounded};
+use crate::maps::{CAPTURE, CAPTURE_FILTER, PACKETS};
+use crate::pipeline::parse::parse_headers;
+
+/// A packet, and its flow before and after the program.
+#[repr(C)]
+pub struct Snapshot {
+    ip: IpHeader,
+    flows: [Flow; 2],
+    snap_len: u32,
+    header: PacketHeader,
+    frame: [u8; SNAP_LEN_MAX],
+}
+
+#[btf_map]
+static SNAPSHOT: PerCpuArray<Snapshot, 1> = PerCpuArray::new();
+
+/// Whether a capture may be active.
+#[inline(always)]
+pub fn is_captured() -> bool {
+    CAPTURE.get(0).is_some_and(|capture| capture.until_ns != 0)
+}
+
+/// Copies a packet before the program runs. Returns whether [`end_capture`] must follow.
+#[global]
+pub fn begin_capture(skb: Skb, program: TcProgram) -> bool {
+    let (Some(capture), Some(snapshot)) = (CAPTURE.get_ptr_mut(0), SNAPSHOT.get_ptr_mut(0)) else { return false };
+    // SAFETY: the pointers are valid for the rows, and the snapshot belongs to this CPU.
+    let (capture, snapshot, now_ns) = unsafe { (&mut *capture, &mut *snapshot, now_ns()) };
+    if now_ns > capture.until_ns {
+        capture.until_ns = 0;
+        return false;
+    }
+    let header = &mut snapshot.header;
+    (header.time_ns, header.ifindex, header.program) = (now_ns, skb.ifindex(), program as u8);
+    snapshot.snap_len = capture.snap_len;
+    read_tuple(skb, &mut snapshot.ip, &mut snapshot.flows[0]);
+    copy_frame(skb, snapshot)
+}
+
+/// Reports the copy if the packet matches before or after the program, and also the packet as it is
+/// now if the program has translated it.
+#[global]
+pub fn end_capture(skb: Skb, verdict: i32, counted: u64) {
+    // SAFETY: the row belongs to this CPU.
+    let Some(snapshot) = SNAPSHOT.get_ptr_mut(0).map(|snapshot| unsafe { &mut *snapshot }) else { return };
+    read_tuple(skb, &mut snapshot.ip, &mut snapshot.flows[1]);
+    let [before, after] = [&snapshot.flows[0].tuple, &snapshot.flows[1].tuple];
+    let is_translated = before.src != after.src || before.dst != after.dst || before.ports() != after.ports();
+    if !(matches_filter(before) || (is_translated && matches_filter(after))) {
+        return;
+    }
+    (snapshot.header.verdict, snapshot.header.counted) = (verdict, counted);
+    report_snapshot(snapshot, if is_translated { Stage::Before } else { Stage::Only } as u32);
+    if is_translated && copy_frame(skb, snapshot) {
+        report_snapshot(snapshot, Stage::After as u32);
+    }
+}
+
+/// Reads a packet's own addresses, ports and protocol. Those that it lacks are zero.
+#[inline(always)]
+fn read_tuple(skb: Skb, ip: &mut IpHeader, flow: &mut Flow) {
+    if parse_headers(skb, ip, flow).is_err() || flow.transport != Transport::Ports {
+        flow.tuple = Tuple { src: ip.src, dst: ip.dst, proto: ip.proto, ..Tuple::default() };
+    }
+}
+
+#[global]
+fn matches_filter(tuple: &Tuple) -> bool {
+    let (any, port) = (Be16::new(0), CAPTURE.get(0).map_or(Be16::new(0), |capture| capture.port));
+    // SAFETY: only the presence of the element is used.
+    let has = |addr: Ip, port| unsafe { CAPTURE_FILTER.get(SvcKey { port, ..SvcKey::address(addr) }) }.is_some();
+    (port == any || port == tuple.src_port || port == tuple.dst_port)
+        && (has(tuple.src, any)
+            || has(tuple.dst, any)
+            || has(tuple.src, tuple.src_port)
+            || has(tuple.dst, tuple.dst_port))
+}
+
+#[global]
+fn copy_frame(skb: Skb, snapshot: &mut Snapshot) -> bool {
+    snapshot.header.len = skb.len();
+    bounded::<SNAP_LEN_MAX>(skb.len().min(snapshot.snap_len)).is_ok_and(|len| skb.read(0, &mut snapshot.frame[..len]))
+}
+
+#[global]
+fn report_snapshot(snapshot: &mut Snapshot, stage: u32) {
+    snapshot.header.stage = stage as u8;
+    let Ok(used) = bounded::<SNAP_LEN_MAX>(snapshot.header.len.min(snapshot.snap_len)) else { return };
+    let len = size_of::<PacketHeader>() + used;
+    // SAFETY: `frame` directly follows `header`, and the length is within both.
+    let record = unsafe { core::slice::from_raw_parts((&raw const snapshot.header).cast::<u8>(), len) };
+    if PACKETS.output_untyped::<[u8]>(record, BPF_RB_NO_WAKEUP.into()).is_err()
+        && let Some(capture) = CAPTURE.get_ptr_mut(0)
+    {
+        // SAFETY: the pointer is valid for the row. If two CPUs lose packets at once, one may not
+        // be counted.
+        unsafe { (*capture).lost += 1 };
+    }
+}

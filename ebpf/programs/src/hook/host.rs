@@ -1,0 +1,188 @@
+//! The programs at external interfaces and at the tunnel's device.
+
+use aya_ebpf::macros::classifier;
+use aya_ebpf::programs::TcContext;
+use skep_abi::{CT_SNAT, CtKind, FLOW_REFUSED, Metric, PROTO_ICMPV6, PROTO_UDP, REASON_UNKNOWN_PORT, TcProgram};
+use skep_global::global;
+use skep_logic::{ETH_LEN, IpHeader, Packet as _, Transport, is_service_address};
+
+use crate::context::Context;
+use crate::hook::capture::is_captured;
+use crate::hook::tc::run;
+use crate::kernel::skb::{Skb, TC_DROP, TC_NEXT, mark};
+use crate::maps::count_bytes;
+use crate::observe::event::{note_decision, report_packet};
+use crate::pipeline::enforce::firewall::{self, Role};
+use crate::pipeline::{classify, deliver, enforce, parse, route, track, translate};
+use crate::rare::answer::{CLOSED_PORT, answer_neighbour, reject};
+use crate::rare::fragment::hold_fragment;
+use crate::rare::split::{needs_split, split_packet};
+use crate::step::{Step, Stop, drop_if};
+use crate::table::address::{find_egress, find_endpoint, is_of_stack, remote_flags};
+use crate::table::conntrack::may_be_tracked;
+use crate::table::service::Services;
+
+/// Packets that arrive at an external interface.
+#[classifier]
+fn host_ingress(ctx: TcContext) -> i32 {
+    run(Skb::of(&ctx), TcProgram::HostIngress, |skb, cx| {
+        if !parse::headers(skb, cx)? {
+            // The kernel strips only a priority tag, and would route a tagged packet in it
+            // unchecked.
+            let is_tagged = matches!(skb.load(ETH_LEN - 2), Some([0x81, 0x00] | [0x88, 0xa8]));
+            drop_if(is_tagged && !skb.is_of_vlan(), Metric::DropMalformed)?;
+            return answer_neighbour(skb, cx);
+        }
+        classify::from_link(skb, cx)?;
+        if skb.is_of_vlan() {
+            return Ok(());
+        }
+        receive(skb, cx).or_else(pass_on)?;
+        if cx.ip.proto == PROTO_ICMPV6 {
+            answer_neighbour(skb, cx)?;
+        }
+        firewall::check(skb, cx, Role::Receiver)
+    })
+}
+
+/// Packets that come out of the tunnel.
+#[classifier]
+fn overlay_ingress(ctx: TcContext) -> i32 {
+    run(Skb::of(&ctx), TcProgram::OverlayIngress, |skb, cx| {
+        let is_ip = parse::headers(skb, cx)?;
+        classify::from_tunnel(skb, cx, is_ip)?;
+        receive(skb, cx).or_else(pass_on)?;
+        firewall::check(skb, cx, Role::Receiver)
+    })
+}
+
+/// A packet for the host stack still has to pass the firewall.
+#[inline(always)]
+fn pass_on(stop: Stop) -> Step {
+    if stop == Stop::PASS { Ok(()) } else { Err(stop) }
+}
+
+/// Delivers a packet to its pod, or forwards it to a backend or a client.
+#[inline(always)]
+fn receive(skb: Skb, cx: &mut Context) -> Step {
+    parse::fragment(skb, cx)?;
+    let is_direct = cx.is_to_pod();
+    let is_tracked = if is_direct { track::is_needed(cx) } else { !classify::has_tunnel_port(cx) };
+    if is_tracked && cx.flow.transport == Transport::Fragment {
+        return hold_fragment(skb, cx);
+    }
+    if is_direct {
+        note_decision(skb, cx, Metric::RemoteDelivery);
+    }
+    if is_tracked {
+        track::track_packet(cx);
+        if !is_direct {
+            firewall::check(skb, cx, Role::Frontend)?;
+            translate::service::balance(skb, cx)?;
+        }
+        translate::avoid_collision(skb, cx)?;
+        translate::before_policy(skb, cx)?;
+    }
+    enforce::pods::check(skb, cx)?;
+    translate::after_policy(skb, cx)?;
+    let has_snat = cx.conn.entry.flags & CT_SNAT != 0;
+    if cx.is_to_pod() {
+        deliver::to_pod(skb, cx)
+    } else if cx.conn.is_reply() && has_snat {
+        if cx.conn.entry.ifindex == 0 { route::route_packet(skb, cx) } else { route::route_to_client(skb, cx) }
+    } else if cx.conn.is(CtKind::SERVICE) {
+        classify::guard_tunnel(cx)?;
+        if has_snat { route::route_to_backend(skb, cx) } else { Ok(()) }
+    } else {
+        classify::guard_transit(cx)
+    }
+}
+
+/// Packets that leave through an external interface.
+#[classifier]
+fn host_egress(ctx: TcContext) -> i32 {
+    let skb = Skb::of(&ctx);
+    let is_decided = skb.mark() == mark::DECIDED;
+    if is_decided {
+        skb.set_mark(0);
+        if !is_captured() {
+            return TC_NEXT;
+        }
+    }
+    run(skb, TcProgram::HostEgress, |skb, cx| {
+        if is_decided || !parse::headers(skb, cx)? || skb.is_of_vlan() {
+            return Ok(());
+        }
+        parse::fragment(skb, cx)?;
+        firewall::check(skb, cx, Role::Sender)?;
+        find_endpoint(&cx.ip.src, &mut cx.src);
+        classify::guard_encryption(cx)?;
+        let has_egress = find_egress(&cx.ip.src, &mut cx.egress) && cx.egress.addr != cx.ip.src;
+        if has_egress || cx.is_from_pod() {
+            return if remote_flags(&cx.ip.dst) == 0 { translate::masquerade(skb, cx, has_egress) } else { Ok(()) };
+        }
+        if classify::has_tunnel_port(cx) {
+            return Ok(());
+        }
+        translate_for_host(skb, cx)?;
+        let ifindex = cx.conn.entry.ifindex;
+        if cx.conn.is_translated() && cx.conn.is_reply() {
+            // The stack has chosen the interface by the untranslated address.
+            return if ifindex == 0 || ifindex == skb.ifindex() { Ok(()) } else { route::route_to_client(skb, cx) };
+        }
+        if cx.ip.proto == PROTO_UDP { refuse_unknown_port(skb, cx) } else { Ok(()) }
+    })
+}
+
+/// Packets that go into the tunnel. Only those of the host have not passed another program.
+#[classifier]
+fn overlay_egress(ctx: TcContext) -> i32 {
+    let skb = Skb::of(&ctx);
+    if needs_split(skb) && split(skb).is_err() {
+        count_bytes(Metric::DropMalformed as u32, skb.len());
+        return TC_DROP;
+    }
+    run(skb, TcProgram::OverlayEgress, |skb, cx| {
+        if !skb.is_from_host() || !parse::headers(skb, cx)? {
+            return Ok(());
+        }
+        parse::fragment(skb, cx)?;
+        firewall::check(skb, cx, Role::Sender)?;
+        translate_for_host(skb, cx)
+    })
+}
+
+/// Has its own headers, because the programs that run for each fragment use the context.
+#[global]
+fn split(skb: Skb) -> Step {
+    let mut ip = IpHeader::default();
+    let may_split = ip.read(&skb)? && !ip.unfragmented;
+    if may_split { split_packet(skb, &ip) } else { Ok(()) }
+}
+
+/// Rewrites the replies of backends behind the host stack, and keeps the host's own flows off the
+/// ports of translated ones.
+#[inline(always)]
+fn translate_for_host(skb: Skb, cx: &mut Context) -> Step {
+    if !may_be_tracked(&cx.flow.tuple) || !is_of_stack(&cx.ip.src) {
+        return Ok(());
+    }
+    track::track_packet(cx);
+    if skb.is_from_host() {
+        translate::avoid_collision(skb, cx)?;
+    }
+    if cx.conn.is(CtKind::REMAPPED) && !cx.conn.is_reply() {
+        return translate::rewrite_packet(skb, cx);
+    }
+    translate::after_policy(skb, cx)
+}
+
+/// Sockets refuse other calls, but no hook sees what a connected UDP socket sends.
+#[global]
+fn refuse_unknown_port(skb: Skb, cx: &mut Context) -> Step {
+    if !is_service_address(&Services::OUTSIDE, cx.ip.dst) || !is_of_stack(&cx.ip.src) {
+        return Ok(());
+    }
+    report_packet(cx, FLOW_REFUSED, REASON_UNKNOWN_PORT);
+    reject(skb, cx, CLOSED_PORT)
+}

@@ -1,0 +1,67 @@
+//! Programs that the daemon runs with `BPF_PROG_TEST_RUN`, so that only one implementation changes
+//! the connection table. Their input follows an empty Ethernet header.
+
+use aya_ebpf::macros::classifier;
+use aya_ebpf::programs::TcContext;
+use skep_abi::{CT_SWEEP_ROWS, CtImport, CtKind, CtSweep, REMOTE_PODS, TcProgram};
+use skep_global::global;
+use skep_logic::ETH_LEN;
+
+use crate::context::{Context, MAINTENANCE_ROW};
+use crate::kernel::skb::Skb;
+use crate::pipeline::track;
+use crate::step::encode;
+use crate::table::address::{find_endpoint, is_node, remote_flags};
+use crate::table::conntrack::{collect_row, find_connection, generation, now, release_by_address};
+
+/// Removes garbage from a range of rows. New connections do the same where they look for a row, so
+/// the table also works without this.
+#[classifier]
+fn ct_sweep(ctx: TcContext) -> i32 {
+    let (Ok(sweep), now) = (ctx.load::<CtSweep>(ETH_LEN), now()) else { return -1 };
+    for offset in 0..CT_SWEEP_ROWS {
+        sweep_row(&sweep, offset, now);
+    }
+    0
+}
+
+#[global]
+fn sweep_row(sweep: &CtSweep, offset: u32, now: u32) {
+    let row = sweep.first.wrapping_add(offset);
+    if !collect_row(row, now) && !sweep.addr.is_none() && !release_by_address(row, &sweep.addr) {
+        release_by_address(row, &sweep.addr);
+    }
+}
+
+/// Adds a connection of an earlier table. Its verdict counts as outdated. Returns 0, or the number
+/// of a drop reason.
+#[classifier]
+fn ct_import(ctx: TcContext) -> i32 {
+    let import = |cx: &mut Context| {
+        if !read_import(Skb::of(&ctx), cx) {
+            return -1;
+        }
+        (cx.flow.tuple, cx.now, cx.generation) = (cx.new.original, now(), generation().wrapping_sub(1));
+        // The earlier table is still in use, and may have given the tuple or the port away again.
+        let replaces = |cx: &Context| !cx.conn.is(CtKind::POLICY) || cx.rival.is(CtKind::POLICY);
+        if find_connection(&cx.flow.tuple, &mut cx.rival, cx.now) && replaces(cx) {
+            cx.rival.release();
+        }
+        if track::has_rival(cx, true, false) && replaces(cx) {
+            cx.rival.release();
+        }
+        let from = remote_flags(&cx.flow.tuple.src);
+        if find_endpoint(&cx.flow.tuple.src, &mut cx.src) || from & REMOTE_PODS != 0 {
+            cx.conn.entry.ifindex = 0;
+        }
+        track::choose_owners(cx, from, is_node(&cx.flow.tuple.src));
+        encode(track::add_as_is(cx)).cast_signed()
+    };
+    // SAFETY: the daemon runs one import at a time.
+    unsafe { Context::with(MAINTENANCE_ROW, TcProgram::HostIngress, import) }.unwrap_or(-1)
+}
+
+#[global]
+fn read_import(skb: Skb, cx: &mut Context) -> bool {
+    skb.ctx().load(ETH_LEN).map(|CtImport { row, entry }| (cx.new, cx.conn.entry) = (row, entry)).is_ok()
+}

@@ -1,0 +1,198 @@
+//! TCP connection events from `sock_ops`, for service stats, the state of backends, and flow
+//! watchers.
+
+use aya_ebpf::{
+    bindings::{
+        BPF_SK_STORAGE_GET_F_CREATE, BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB, BPF_SOCK_OPS_RETRANS_CB,
+        BPF_SOCK_OPS_RETRANS_CB_FLAG, BPF_SOCK_OPS_STATE_CB, BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB,
+        BPF_TCP_CLOSE, BPF_TCP_ESTABLISHED, BPF_TCP_SYN_SENT, bpf_sock_ops,
+    },
+    helpers::bpf_sk_storage_get,
+    macros::sock_ops,
+    programs::SockOpsContext,
+};
+use skep_abi::{
+    BackendKey, Be16, CONFIG_WATCHED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip, Ip4, PROTO_TCP, REASON_RESET,
+    REASON_UNANSWERED, SOCK_COUNTED, SockOrigin,
+};
+
+use crate::kernel::coarse_ns;
+use crate::maps::{SOCK_ORIGIN, is_on};
+use crate::observe::event::report;
+use crate::observe::stats::{ESTABLISHED, RETRANSMITS, add_stat};
+use crate::table::backend::{answered, attempted, count_connection};
+
+const AF_INET: u32 = 2;
+/// `srtt_us` is in eighths of a microsecond.
+const SRTT_SHIFT: u32 = 3;
+
+/// Tracks outgoing connections of pods and the host. The kernel calls this on the first SYN, on
+/// establishment and on each retransmit. Other changes of state only call it if the connection is
+/// counted, or while a watcher is active.
+#[sock_ops]
+fn sock_ops(mut ctx: SockOpsContext) -> u32 {
+    let ctx = &mut ctx;
+    match ctx.op() {
+        BPF_SOCK_OPS_TCP_CONNECT_CB => begin(ctx),
+        BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB => establish(ctx),
+        BPF_SOCK_OPS_RETRANS_CB => retransmit(ctx),
+        // A socket that connects again still has the callbacks of its last connection.
+        BPF_SOCK_OPS_STATE_CB if ctx.arg(0) != BPF_TCP_CLOSE && ctx.arg(1) != BPF_TCP_ESTABLISHED => end(ctx),
+        _ => {}
+    }
+    1
+}
+
+/// Enables the required callbacks. Translated sockets already have storage with the time of the
+/// call; others get it while a watcher is active.
+#[inline(always)]
+fn begin(ctx: &mut SockOpsContext) {
+    let mut follows_state = is_on(CONFIG_WATCHED);
+    if let Some(origin) = stored(ctx, if follows_state { BPF_SK_STORAGE_GET_F_CREATE } else { 0 }) {
+        if origin.service == 0 {
+            origin.row = now_us();
+        } else {
+            attempted(&backend(origin));
+        }
+        if is_counted(origin) {
+            count_connection(&backend(origin), 1);
+            follows_state = true;
+        }
+    }
+    set_callbacks(ctx, follows_state);
+}
+
+#[inline(always)]
+fn set_callbacks(ctx: &SockOpsContext, follows_state: bool) {
+    let state = if follows_state { BPF_SOCK_OPS_STATE_CB_FLAG } else { 0 };
+    let _ = ctx.set_cb_flags((BPF_SOCK_OPS_RETRANS_CB_FLAG | state) as i32);
+}
+
+#[inline(always)]
+fn establish(ctx: &mut SockOpsContext) {
+    let (mut service, mut service_port, mut latency_us, mut follows_state) = (0, Be16::new(0), 0, false);
+    if let Some(origin) = &stored(ctx, 0).copied() {
+        latency_us = latency(ctx, origin);
+        (service, service_port, follows_state) = (origin.service, origin.port, is_counted(origin));
+        answered(&backend(origin));
+        add_stat(service, ESTABLISHED, latency_us);
+    }
+    if is_on(CONFIG_WATCHED) {
+        let event = FlowEvent { service, latency_us, service_port, verdict: FLOW_FORWARDED, ..FlowEvent::default() };
+        report_connection(ctx, event);
+        set_callbacks(ctx, follows_state);
+    }
+}
+
+#[inline(always)]
+fn retransmit(ctx: &mut SockOpsContext) {
+    let Some(origin) = &stored(ctx, 0).copied() else { return };
+    add_stat(origin.service, RETRANSMITS, ctx.arg(1));
+    // SAFETY: the context is valid for the whole program.
+    if origin.service != 0 && unsafe { (*ctx.ops).state } == BPF_TCP_SYN_SENT {
+        attempted(&backend(origin));
+    }
+}
+
+/// Handles a connection that has failed, or has begun to close.
+#[inline(always)]
+fn end(ctx: &mut SockOpsContext) {
+    if let Some(origin) = stored(ctx, 0)
+        && is_counted(origin)
+    {
+        origin.row &= !SOCK_COUNTED;
+        count_connection(&backend(origin), -1);
+    }
+    if ctx.arg(0) == BPF_TCP_SYN_SENT && ctx.arg(1) == BPF_TCP_CLOSE && is_on(CONFIG_WATCHED) {
+        fail(ctx);
+    }
+}
+
+#[inline(always)]
+const fn backend(origin: &SockOrigin) -> BackendKey {
+    BackendKey::new(origin.service, origin.backend, origin.backend_port)
+}
+
+#[inline(always)]
+const fn is_counted(origin: &SockOrigin) -> bool {
+    origin.row & SOCK_COUNTED != 0
+}
+
+/// Microseconds from the first SYN to its answer. Without a retransmit, this is the kernel's first
+/// RTT sample, so no clock is read. With one, it is at least a second, and the coarse clock is
+/// enough. Never 0, which means unknown.
+#[inline(always)]
+fn latency(ctx: &SockOpsContext, origin: &SockOrigin) -> u32 {
+    // SAFETY: the context is valid for the whole program.
+    let (repeated, srtt_us) = unsafe { ((*ctx.ops).total_retrans != 0, (*ctx.ops).srtt_us) };
+    let latency_us = if repeated || srtt_us == 0 { now_us().wrapping_sub(origin.row) } else { srtt_us >> SRTT_SHIFT };
+    if latency_us == 0 { 1 } else { latency_us }
+}
+
+/// Handles a failed connection attempt.
+#[inline(always)]
+fn fail(ctx: &mut SockOpsContext) {
+    // SAFETY: the context is valid for the whole program.
+    let is_answered = unsafe { (*ctx.ops).segs_in } != 0;
+    let reason = if is_answered { REASON_RESET } else { REASON_UNANSWERED };
+    let (mut service, mut service_port) = (0, Be16::new(0));
+    if let Some(origin) = stored(ctx, 0) {
+        (service, service_port) = (origin.service, origin.port);
+    }
+    report_connection(ctx, FlowEvent { service, service_port, reason, verdict: FLOW_REFUSED, ..FlowEvent::default() });
+}
+
+/// Reports a connection event, filling in both ends.
+#[inline(always)]
+fn report_connection(ctx: &SockOpsContext, event: FlowEvent) {
+    let (src, dst) = ends(ctx.ops);
+    // SAFETY: the context is valid for the whole program. The kernel has the remote port in network
+    // order in the high half of the word, and the local one in host order.
+    let (local, remote) = unsafe { ((*ctx.ops).local_port as u16, (*ctx.ops).remote_port >> 16) };
+    report(&mut FlowEvent {
+        src,
+        dst,
+        src_port: Be16::new(local),
+        dst_port: Be16::from_ne(remote),
+        proto: PROTO_TCP,
+        ..event
+    });
+}
+
+/// The local and the remote address.
+#[inline(always)]
+fn ends(ops: *mut bpf_sock_ops) -> (Ip, Ip) {
+    // SAFETY: the context is valid for the whole program. Its words are read one by one, because
+    // the verifier allows no other access.
+    unsafe {
+        if (*ops).family == AF_INET {
+            return (Ip::from_v4(Ip4::from_ne((*ops).local_ip4)), Ip::from_v4(Ip4::from_ne((*ops).remote_ip4)));
+        }
+        let local = [0, 1, 2, 3].map(|word| (&raw const (*ops).local_ip6[word]).read_volatile());
+        let remote = [0, 1, 2, 3].map(|word| (&raw const (*ops).remote_ip6[word]).read_volatile());
+        (Ip::from_words(local), Ip::from_words(remote))
+    }
+}
+
+/// The storage of the socket.
+#[inline(always)]
+fn stored(ctx: &mut SockOpsContext, flags: u32) -> Option<&mut SockOrigin> {
+    let storage = (&raw const SOCK_ORIGIN).cast_mut().cast();
+    // SAFETY: the context is valid for the whole program, and so is its socket. The kernel frees
+    // the storage only after this program has ended, and it calls programs for a socket one at a
+    // time.
+    unsafe {
+        let socket = (*ctx.ops).__bindgen_anon_2.sk;
+        if socket.is_null() {
+            return None;
+        }
+        bpf_sk_storage_get(storage, socket.cast(), core::ptr::null_mut(), flags.into()).cast::<SockOrigin>().as_mut()
+    }
+}
+
+/// The low 32 bits of the monotonic clock in microseconds, precise to a tick of some milliseconds.
+/// [`SOCK_COUNTED`] is clear.
+#[inline(always)]
+pub fn now_us() -> u32 {
+    (coarse_ns() / 1_000) as u32 & !SOCK_COUNTED
+}

@@ -1,0 +1,147 @@
+//! The host's routes (ADR 84).
+
+use aya_ebpf::bindings::{
+    BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_NOT_FWDED,
+    BPF_FIB_LOOKUP_SKIP_NEIGH, bpf_fib_lookup, bpf_redir_neigh,
+};
+use aya_ebpf::btf_maps::lpm_trie::Key;
+use aya_ebpf::cty::c_void;
+use aya_ebpf::helpers::{self, bpf_redirect_neigh};
+use skep_abi::{Ip, Ip4, RouteKey};
+use skep_global::global;
+
+use crate::kernel::skb::Skb;
+use crate::maps::{ROUTE_MTU, config};
+use crate::step::{Step, Stop};
+
+const AF_INET: u8 = 2;
+const AF_INET6: u8 = 10;
+const EINVAL: i32 = -22;
+/// No IPv6 route has a smaller MTU.
+const IPV6_MTU_MIN: u16 = 1_280;
+/// A packet length that fits every route.
+pub const ANY_LEN: u16 = 1;
+
+/// A route lookup.
+#[repr(C, align(8))]
+pub struct Route {
+    pub fib: bpf_fib_lookup,
+    /// `BPF_FIB_LKUP_RET_*`, or a negative `errno`.
+    result: i32,
+}
+
+impl Route {
+    /// Prepares the lookup for a packet of `len` bytes at an interface.
+    #[inline(always)]
+    pub fn ask(&mut self, ifindex: u32, src: &Ip, dst: &Ip, len: u16) -> &mut Self {
+        let fib = &mut self.fib;
+        (fib.ifindex, fib.__bindgen_anon_1.tot_len, fib.__bindgen_anon_2.flowinfo) = (ifindex, len, 0);
+        if dst.is_v4() {
+            fib.family = AF_INET;
+            (fib.__bindgen_anon_3.ipv4_src, fib.__bindgen_anon_4.ipv4_dst) = (src.v4().to_ne(), dst.v4().to_ne());
+        } else {
+            fib.family = AF_INET6;
+            fib.__bindgen_anon_3.ipv6_src = src.words();
+            fib.__bindgen_anon_4.ipv6_dst = dst.words();
+        }
+        self
+    }
+
+    /// Looks up the route to `dst` and its neighbour. `ctx` is the program's context.
+    #[inline(always)]
+    pub fn find_with_neighbour(&mut self, ctx: *mut c_void, dst: &Ip, flags: u32) -> bool {
+        // SAFETY: all members of the union are integers, and the length is that of the struct.
+        let len = unsafe {
+            let len = self.fib.__bindgen_anon_1.tot_len;
+            self.result =
+                helpers::bpf_fib_lookup(ctx, &raw mut self.fib, size_of::<bpf_fib_lookup>() as i32, flags) as i32;
+            len
+        };
+        if len > IPV6_MTU_MIN && self.fib.family == AF_INET6 && self.is_found() {
+            check_ipv6_mtu(self, dst, len.into());
+        }
+        self.result == 0
+    }
+
+    /// Looks up the route to `dst`. The kernel resolves the neighbour when it sends the packet.
+    #[inline(always)]
+    pub fn find(&mut self, skb: Skb, dst: &Ip, flags: u32) -> bool {
+        find_route(skb, self, dst, flags)
+    }
+
+    #[inline(always)]
+    fn is_found(&self) -> bool {
+        matches!(self.result as u32, 0 | BPF_FIB_LKUP_RET_NO_NEIGH)
+    }
+
+    /// Whether the host would keep the packet.
+    #[inline(always)]
+    pub fn is_local(&self) -> bool {
+        self.result < 0 || matches!(self.result as u32, BPF_FIB_LKUP_RET_NOT_FWDED | BPF_FIB_LKUP_RET_FWD_DISABLED)
+    }
+
+    /// The route's MTU if the packet exceeds it; otherwise 0.
+    #[inline(always)]
+    pub fn exceeded_mtu(&self) -> u16 {
+        // SAFETY: all members are integers.
+        if self.result as u32 == BPF_FIB_LKUP_RET_FRAG_NEEDED {
+            unsafe { self.fib.__bindgen_anon_1.mtu_result }
+        } else {
+            0
+        }
+    }
+
+    /// The gateway, or the destination if that is a neighbour.
+    #[inline(always)]
+    pub fn next_hop(&self) -> Ip {
+        // SAFETY: all members are integers.
+        let next = unsafe { self.fib.__bindgen_anon_4.ipv6_dst };
+        if self.fib.family == AF_INET { Ip::from_v4(Ip4::from_ne(next[0])) } else { Ip::from_words(next) }
+    }
+
+    /// Sends the packet to the next hop.
+    #[inline(always)]
+    pub fn redirect(&self) -> Step {
+        // SAFETY: both structs are made of integers, and the length is correct.
+        unsafe {
+            let mut next: bpf_redir_neigh = core::mem::zeroed();
+            (next.nh_family, next.__bindgen_anon_1.ipv6_nh) =
+                (self.fib.family.into(), self.fib.__bindgen_anon_4.ipv6_dst);
+            bpf_redirect_neigh(self.fib.ifindex, &raw mut next, size_of::<bpf_redir_neigh>() as i32, 0);
+        }
+        Err(Stop::REDIRECT)
+    }
+}
+
+/// Sends the packet out of an interface, and lets the kernel find the next hop.
+#[inline(always)]
+pub fn redirect_unrouted(ifindex: u32) -> Step {
+    // SAFETY: the helper takes a null pointer with length 0.
+    unsafe { bpf_redirect_neigh(ifindex, core::ptr::null_mut(), 0, 0) };
+    Err(Stop::REDIRECT)
+}
+
+#[global]
+fn find_route(skb: Skb, route: &mut Route, dst: &Ip, flags: u32) -> bool {
+    route.find_with_neighbour(skb.raw().cast(), dst, flags | BPF_FIB_LOOKUP_SKIP_NEIGH);
+    // A kernel without that flag loads the program, and fails the call.
+    if route.result == EINVAL {
+        route.find_with_neighbour(skb.raw().cast(), dst, flags);
+    }
+    route.is_found()
+}
+
+/// The kernel checks the MTU of an IPv6 route only if it is locked.
+#[global]
+fn check_ipv6_mtu(route: &mut Route, dst: &Ip, len: u32) {
+    if config().is_none_or(|config| config.route_mtu_min == 0 || len <= config.route_mtu_min) {
+        return;
+    }
+    // SAFETY: all members are integers.
+    let (metric, next) = (unsafe { route.fib.__bindgen_anon_2.rt_metric }, route.next_hop());
+    let gateway = if next == *dst { Ip::NONE } else { next };
+    let key = Key::new(RouteKey::BITS, RouteKey { ifindex: route.fib.ifindex, metric, gateway, dst: *dst });
+    if let Some(&mtu) = ROUTE_MTU.get(&key).filter(|&&mtu| mtu != 0 && len > mtu) {
+        (route.fib.__bindgen_anon_1.mtu_result, route.result) = (mtu as u16, BPF_FIB_LKUP_RET_FRAG_NEEDED as i32);
+    }
+}

@@ -1,0 +1,220 @@
+//! Socket buffers at tc hooks.
+
+use aya_ebpf::bindings::{__sk_buff, BPF_F_INGRESS, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM};
+use aya_ebpf::helpers::{
+    bpf_check_mtu, bpf_redirect, bpf_redirect_peer, bpf_skb_change_tail, bpf_skb_load_bytes, bpf_skb_store_bytes,
+};
+use aya_ebpf::programs::TcContext;
+use skep_abi::PROTO_TCP;
+use skep_logic::{ETH_LEN, IpHeader, Malformed, Packet, PacketMut};
+
+use crate::step::{Step, Stop};
+
+/// `TC_ACT_UNSPEC`: on to the next program, with tcx and with clsact.
+pub const TC_NEXT: i32 = -1;
+/// `TC_ACT_SHOT`
+pub const TC_DROP: i32 = 2;
+/// `TC_ACT_REDIRECT`
+pub const TC_REDIRECT: i32 = 7;
+
+/// Packet marks, by which one program tells the next. A pod cannot set them, because the kernel
+/// clears the mark between network namespaces.
+pub mod mark {
+    /// `host_egress` has nothing left to do.
+    pub const DECIDED: u32 = 0x736b_7076;
+    /// The tunnel packet has come through WireGuard.
+    pub const DECRYPTED: u32 = 0x736b_7077;
+    /// `l3_strip` has sent the packet to its interface again.
+    pub const STRIPPED: u32 = 0x736b_7033;
+    /// The clone is to become a held fragment, whose number is the last byte.
+    pub const RELEASE: u32 = 0x736b_6600;
+}
+
+/// The packet of a tc program.
+#[derive(Clone, Copy)]
+pub struct Skb(*mut __sk_buff);
+
+macro_rules! fields {
+    ($($(#[$doc:meta])* $name:ident),+) => {$(
+        $(#[$doc])*
+        #[inline(always)]
+        pub fn $name(self) -> u32 {
+            // SAFETY: the context is valid for the whole program.
+            unsafe { (&raw const (*self.0).$name).read_volatile() }
+        }
+    )+};
+}
+
+impl Skb {
+    fields! {
+        /// Bytes of the frame.
+        len,
+        /// The interface of the hook.
+        ifindex,
+        /// The interface that the packet came in by; 0 if the host itself sends it.
+        ingress_ifindex,
+        /// Bytes of a segment's payload; 0 for a single packet.
+        gso_size,
+        /// The mark.
+        mark,
+        /// Whether the kernel has taken a VLAN tag off the frame.
+        vlan_present,
+        /// That tag.
+        vlan_tci
+    }
+
+    /// # Safety
+    /// `raw` is the context of the running program.
+    #[inline(always)]
+    pub const unsafe fn new(raw: *mut __sk_buff) -> Self {
+        Self(raw)
+    }
+
+    #[inline(always)]
+    pub const fn of(ctx: &TcContext) -> Self {
+        Self(ctx.skb.skb)
+    }
+
+    #[inline(always)]
+    pub const fn raw(self) -> *mut __sk_buff {
+        self.0
+    }
+
+    #[inline(always)]
+    pub const fn ctx(self) -> TcContext {
+        TcContext::new(self.0)
+    }
+
+    #[inline(always)]
+    pub fn set_mark(self, mark: u32) {
+        self.ctx().set_mark(mark);
+    }
+
+    /// Whether the host itself sends the packet, and does not forward it.
+    #[inline(always)]
+    pub fn is_from_host(self) -> bool {
+        self.ingress_ifindex() == 0
+    }
+
+    /// Whether the frame belongs to a VLAN interface above this one. Both interfaces' hooks see it.
+    #[inline(always)]
+    pub fn is_of_vlan(self) -> bool {
+        self.vlan_present() != 0 && self.vlan_tci() & 0x0fff != 0
+    }
+
+    /// Writes bytes. See [`PacketMut::write`] for `changes_sum`.
+    #[inline(always)]
+    pub fn store<T: ?Sized>(self, offset: usize, bytes: &T, changes_sum: bool) -> Result<(), Malformed> {
+        let (flags, len) = (if changes_sum { BPF_F_RECOMPUTE_CSUM } else { 0 }, size_of_val(bytes) as u32);
+        // SAFETY: the helper reads `len` bytes.
+        succeeded(unsafe { bpf_skb_store_bytes(self.0, offset as u32, (&raw const *bytes).cast(), len, flags.into()) })
+    }
+
+    /// Cuts the frame, or pads it with zeros.
+    #[inline(always)]
+    pub fn resize(self, len: u32) -> Result<(), Malformed> {
+        // SAFETY: no pointer into the packet outlives `words`.
+        succeeded(unsafe { bpf_skb_change_tail(self.0, len, 0) })
+    }
+
+    /// Bytes of the IP packet, or of each segment if the buffer has several.
+    #[inline(always)]
+    pub fn packet_len(self, ip: &IpHeader) -> u16 {
+        const JUMBO_LEN: usize = 8;
+        if self.gso_size() == 0 {
+            return self.len().wrapping_sub(ETH_LEN as u32).min(u16::MAX.into()) as u16;
+        }
+        let offset = if ip.proto == PROTO_TCP { self.words(ip.l4 + 12) } else { None };
+        let transport = offset.map_or(8, |[word]| (word as usize & 0xf0) >> 2);
+        // Older kernels give an IPv6 packet of BIG TCP a jumbo payload option (RFC 2675), which its
+        // segments do not have.
+        let is_jumbo = self.len() > u16::MAX.into() && !ip.v4 && ip.options_len() == JUMBO_LEN;
+        (ip.l4 - ETH_LEN + transport - if is_jumbo { JUMBO_LEN } else { 0 }) as u16 + self.gso_size() as u16
+    }
+
+    /// The MTU of an interface if the packet or one of its segments exceeds it; otherwise 0.
+    #[inline(always)]
+    pub fn exceeded_mtu(self, ifindex: u32) -> u16 {
+        const CHECK_SEGMENTS: u64 = 1;
+        let mut mtu = 0;
+        // SAFETY: context and result are valid for the call.
+        if unsafe { bpf_check_mtu(self.0.cast(), ifindex, &raw mut mtu, 0, CHECK_SEGMENTS) } == 0 {
+            0
+        } else {
+            mtu as u16
+        }
+    }
+}
+
+impl Packet for Skb {
+    #[inline(always)]
+    fn read(&self, offset: usize, into: &mut [u8]) -> bool {
+        // SAFETY: the helper writes `into`.
+        unsafe { bpf_skb_load_bytes(self.0.cast(), offset as u32, into.as_mut_ptr().cast(), into.len() as u32) == 0 }
+    }
+
+    #[inline(always)]
+    fn words<const N: usize>(&self, offset: usize) -> Option<[u32; N]> {
+        // Headers are shorter than this mask, which gives the verifier a bound.
+        let at = (self.ctx().data() as *const u32).wrapping_byte_add(offset & 0x7fff);
+        if at.wrapping_add(N) as usize <= self.ctx().data_end() {
+            // SAFETY: the words are within the packet. The verifier allows unaligned loads on amd64
+            // and arm64, where `read_unaligned` would load single bytes.
+            return Some(core::array::from_fn(|index| unsafe { at.add(index).read_volatile() }));
+        }
+        let mut words = [0; N];
+        // SAFETY: the slice covers the words, and any bytes are valid.
+        self.read(offset, unsafe { core::slice::from_raw_parts_mut(words.as_mut_ptr().cast(), 4 * N) }).then_some(words)
+    }
+}
+
+impl PacketMut for Skb {
+    #[inline(always)]
+    fn write<const N: usize>(&mut self, offset: usize, words: &[u32; N], changes_sum: bool) -> Result<(), Malformed> {
+        self.store(offset, words, changes_sum)
+    }
+
+    /// Only the helper knows whether the checksum is partial.
+    #[inline(always)]
+    fn update_checksum(&mut self, offset: usize, by: u16, is_pseudo: bool, is_udp: bool) -> Result<(), Malformed> {
+        let flags = (u32::from(is_pseudo) * BPF_F_PSEUDO_HDR) | (u32::from(is_udp) * BPF_F_MARK_MANGLED_0) | 4;
+        self.ctx().l4_csum_replace(offset, 0, by.into(), flags.into()).map_err(|_| Malformed)
+    }
+}
+
+/// Sends the packet out of an interface.
+#[inline(always)]
+pub fn redirect(ifindex: u32) -> Step {
+    // SAFETY: the helper takes no pointer.
+    unsafe { bpf_redirect(ifindex, 0) };
+    Err(Stop::REDIRECT)
+}
+
+/// Lets the packet arrive at an interface.
+#[inline(always)]
+pub fn redirect_ingress(ifindex: u32) -> Step {
+    // SAFETY: the helper takes no pointer.
+    unsafe { bpf_redirect(ifindex, BPF_F_INGRESS.into()) };
+    Err(Stop::REDIRECT)
+}
+
+/// Lets the packet arrive in the pod behind an interface, past that interface's programs.
+#[inline(always)]
+pub fn redirect_peer(ifindex: u32) -> Step {
+    // SAFETY: the helper takes no pointer.
+    unsafe { bpf_redirect_peer(ifindex, 0) };
+    Err(Stop::REDIRECT)
+}
+
+#[inline(always)]
+pub fn succeeded(result: i64) -> Result<(), Malformed> {
+    if result == 0 { Ok(()) } else { Err(Malformed) }
+}
+
+/// A length from 1 to `MAX`, as helpers need it. The verifier sees the bounds only if the length
+/// derives from the register that was compared, which `black_box` ensures.
+#[inline(always)]
+pub fn bounded<const MAX: usize>(len: u32) -> Result<usize, Malformed> {
+    let last = core::hint::black_box((len as usize).wrapping_sub(1));
+    if last < MAX { Ok(last + 1) } else { Err(Malformed) }
+}

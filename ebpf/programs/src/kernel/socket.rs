@@ -1,0 +1,44 @@
+//! Lookups of the sockets of the host and of pods.
+
+use aya_ebpf::helpers::{bpf_sk_lookup_udp, bpf_sk_release, bpf_skc_lookup_tcp};
+use skep_abi::{PROTO_TCP, PROTO_UDP, Tuple};
+use skep_global::global;
+
+use crate::kernel::skb::Skb;
+
+/// The state of a listening socket.
+pub const TCP_LISTEN: u32 = 10;
+/// The node's network namespace. The kernel takes any negative id for the packet's own.
+pub const NODE_NETNS: u32 = u32::MAX;
+
+/// State of the socket that gets packets with this tuple; 0 if there is none. `netns` is
+/// [`skep_abi::Endpoint::netns`] or [`NODE_NETNS`].
+#[global]
+pub fn socket_state(skb: Skb, netns: u32, tuple: &Tuple) -> u32 {
+    let v4 = [tuple.src.v4().to_ne(), tuple.dst.v4().to_ne(), tuple.ports()];
+    // For IPv6, a `Tuple` begins like a `bpf_sock_tuple`.
+    let (key, len) = if tuple.src.is_v4() { (v4.as_ptr(), 12) } else { ((&raw const *tuple).cast(), 36) };
+    let (ctx, key, netns) = (skb.raw().cast(), key.cast_mut().cast(), netns.wrapping_sub(1).into());
+    // SAFETY: the helpers only read the key. The socket is released after its state was read.
+    unsafe {
+        let (socket, state) = match tuple.proto {
+            PROTO_TCP => {
+                let socket = bpf_skc_lookup_tcp(ctx, key, len, netns, 0);
+                (socket, socket.as_ref().map_or(0, |socket| (&raw const socket.state).read_volatile()))
+            }
+            PROTO_UDP => (bpf_sk_lookup_udp(ctx, key, len, netns, 0), TCP_LISTEN),
+            _ => return 0,
+        };
+        if socket.is_null() {
+            return 0;
+        }
+        bpf_sk_release(socket.cast());
+        state
+    }
+}
+
+/// Whether a TCP connection gets packets with this tuple.
+#[inline(always)]
+pub fn is_connected(skb: Skb, netns: u32, tuple: &Tuple) -> bool {
+    !matches!(socket_state(skb, netns, tuple), 0 | TCP_LISTEN)
+}

@@ -1,0 +1,34 @@
+//! The eBPF programs (ADR 329). Each module uses only those below it.
+//!
+//! | module | what |
+//! |---|---|
+//! | `hook` | the programs: which stages run at each interface, and the socket hooks |
+//! | `pipeline` | the stages: parse, classify, track, translate, enforce, route, deliver |
+//! | `rare` | fragments, rejections and neighbour discovery |
+//! | `observe` | flow events, the flow history and stats |
+//! | `context` | what the stages know about a packet |
+//! | `table` | lookups: addresses, Services, policies and connections |
+//! | `kernel` | helpers: packets, routes, sockets, the tunnel and clocks |
+//! | `maps`, `step` | the maps; the result of a stage |
+//!
+//! Linux 6.1 takes no pointer argument of a global function as a map's key or value, so those are
+//! passed by value.
+#![no_std]
+#![no_main]
+#![cfg_attr(target_arch = "bpf", feature(core_intrinsics), allow(internal_features))]
+
+mod context;
+mod hook;
+mod kernel;
+mod maps;
+mod observe;
+mod pipeline;
+mod rare;
+mod step;
+mod table;
+
+#[panic_handler]
+fn panic(_info: &core::panic::PanicInfo<'_>) -> ! {
+    // The verifier rejects a program that can panic.
+    loop {}
+}

@@ -1,0 +1,5 @@
+//! What programs report to `skep net` and to the metrics.
+
+pub mod event;
+pub mod history;
+pub mod stats;

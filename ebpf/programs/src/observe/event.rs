@@ -1,0 +1,102 @@
+//! Flow events for watchers and for the history. Without a watcher, a forwarded flow costs reading
+//! a flag.
+
+use aya_ebpf::bindings::BPF_RB_NO_WAKEUP;
+use aya_ebpf::cty::c_void;
+use aya_ebpf::helpers::bpf_loop;
+use skep_abi::{
+    CONFIG_FOLLOWED, CONFIG_WATCHED, FLOW_DECIDED, FLOW_FORWARDED, FlowEvent, Metric, PROTO_TCP, WATCHES_MAX,
+};
+use skep_global::global;
+use skep_logic::{TCP_SYN, Transport, is_wanted};
+
+use crate::context::Context;
+use crate::kernel::now_ns;
+use crate::kernel::skb::Skb;
+use crate::maps::{FLOW_EVENTS, WATCHES, count, is_on};
+use crate::observe::history::keep_event;
+
+/// Counts a decision about a packet. Watchers that trace its connection get it, if the connection
+/// begins with the packet.
+#[inline(always)]
+pub fn note_decision(skb: Skb, cx: &mut Context, decision: Metric) {
+    cx.count(skb, decision);
+    if cx.is_on(CONFIG_FOLLOWED)
+        && cx.flow.transport == Transport::Ports
+        && (cx.ip.proto != PROTO_TCP || cx.flow.tcp_flags & TCP_SYN != 0)
+    {
+        report_packet(cx, FLOW_DECIDED, decision as u32);
+    }
+}
+
+/// Reports what happened to a packet. A forwarded one opens a connection to a Service.
+#[global]
+pub fn report_packet(cx: &mut Context, verdict: u8, reason: u32) {
+    let (event, tuple, entry) = (&mut cx.event, &cx.flow.tuple, &cx.conn.entry);
+    *event = FlowEvent {
+        src: cx.ip.src,
+        dst: cx.ip.dst,
+        proto: cx.ip.proto,
+        verdict,
+        reason,
+        service: cx.service,
+        ..FlowEvent::default()
+    };
+    if cx.flow.transport == Transport::Ports {
+        (event.src_port, event.dst_port) = (tuple.src_port, tuple.dst_port);
+    }
+    if verdict == FLOW_FORWARDED {
+        (event.dst, event.dst_port) = (entry.to.dst, entry.to.dst_port);
+        (event.service, event.service_port) = (entry.service, tuple.dst_port);
+    }
+    report_and_keep(event);
+}
+
+/// An event, and the rows of `WATCHES` that match it.
+#[repr(C)]
+struct Search {
+    event: *const FlowEvent,
+    watches: u64,
+}
+
+/// As [`report`], and keeps refusals and drops in the history.
+#[inline(always)]
+pub fn report_and_keep(event: &mut FlowEvent) {
+    if event.verdict & (FLOW_FORWARDED | FLOW_DECIDED) == 0 {
+        keep_event(event);
+    }
+    if is_on(CONFIG_WATCHED) {
+        report(event);
+    }
+}
+
+/// Reports an event to the matching watchers.
+#[global]
+pub fn report(event: &mut FlowEvent) {
+    let mut search = Search { event, watches: 0 };
+    // SAFETY: the callback matches the helper's signature, and the context lives on this stack
+    // until the call returns.
+    unsafe { bpf_loop(WATCHES_MAX as u32, visit as *mut c_void, (&raw mut search).cast(), 0) };
+    if search.watches == 0 {
+        return;
+    }
+    event.watches = search.watches as u8;
+    event.time_ns = now_ns();
+    // The reader polls: a wakeup per event would slow connections down.
+    if FLOW_EVENTS.output(&*event, BPF_RB_NO_WAKEUP.into()).is_err() {
+        count(Metric::FlowEventLost);
+    }
+}
+
+/// Matches one watcher. A `bpf_loop` callback, because the verifier would check a plain loop once
+/// per outcome.
+unsafe extern "C" fn visit(row: u64, search: *mut Search) -> i64 {
+    // SAFETY: the helper passes the context that `report` gave it, whose event is valid.
+    let (search, event) = unsafe { (&mut *search, &*(*search).event) };
+    if let Some(watch) = WATCHES.get(row as u32)
+        && is_wanted(watch, event)
+    {
+        search.watches |= 1 << (row & 7);
+    }
+    0
+}

@@ -1,0 +1,111 @@
+//! The flow history: one entry for all connections from an address to a port, and one for each kind
+//! of refusal or drop. A repetition costs one lookup, or two for a UDP or SCTP request. The map is
+//! read only on demand (ADR 322).
+
+use aya_ebpf::helpers::bpf_jiffies64;
+use skep_abi::{
+    FLOW_FORWARDED, FlowEvent, Ip, Metric, PROTO_SCTP, PROTO_TCP, PROTO_UDP, RECENT_GAP_ROW, RECENT_PER_MINUTE_MAX,
+    REMOTE_NODE, REMOTE_PODS, Recent, RecentKey, Tuple,
+};
+use skep_global::global;
+use skep_logic::{TCP_ACK, TCP_SYN, Transport};
+
+use crate::context::Context;
+use crate::kernel::coarse_ns;
+use crate::maps::{RECENT, RECENT_RATES, count};
+use crate::table::address::remote_flags;
+
+const NS_PER_MINUTE: u64 = 60_000_000_000;
+
+/// Keeps the flow of a pod's packet that has passed the policies. Of TCP, only the answer to a SYN
+/// counts, so that a scan of closed ports leaves no entries.
+#[inline(always)]
+pub fn note_passed(cx: &mut Context) {
+    let is_kept = match cx.ip.proto {
+        PROTO_TCP => cx.flow.tcp_flags & (TCP_SYN | TCP_ACK) == TCP_SYN | TCP_ACK,
+        PROTO_UDP | PROTO_SCTP => cx.flow.transport == Transport::Ports && is_sample(cx),
+        _ => false,
+    };
+    if is_kept {
+        keep_flow(&cx.flow.tuple);
+    }
+}
+
+/// Whether the datagram is its flow's first in 32 jiffies, as far as this CPU remembers.
+#[inline(always)]
+fn is_sample(cx: &mut Context) -> bool {
+    let tuple = &cx.flow.tuple;
+    let words = u64::from(tuple.src.words()[3] ^ tuple.dst.words()[3].rotate_left(16)) << 32 | u64::from(tuple.ports());
+    let hash = words.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    // SAFETY: the helper takes nothing.
+    let stamp = (hash ^ unsafe { bpf_jiffies64() } >> 5) as u32;
+    core::mem::replace(&mut cx.sampled[(hash >> 24) as usize], stamp) != stamp
+}
+
+/// A datagram is a reply if the opposite direction has an entry.
+#[global]
+fn keep_flow(tuple: &Tuple) {
+    let (proto, verdict) = (tuple.proto, FLOW_FORWARDED);
+    let mut key =
+        RecentKey { src: tuple.dst, dst: tuple.src, port: tuple.src_port, proto, verdict, netns: 0, reason: 0 };
+    let is_tcp = proto == PROTO_TCP;
+    if refresh(&key, is_tcp.into()) {
+        return;
+    }
+    if !is_tcp {
+        (key.src, key.dst, key.port) = (tuple.src, tuple.dst, tuple.dst_port);
+        if refresh(&key, 0) {
+            return;
+        }
+    }
+    add(&key, &tuple.src, is_tcp.into(), 0);
+}
+
+/// Keeps a refusal or a drop.
+#[global]
+pub fn keep_event(event: &FlowEvent) {
+    let FlowEvent { src, dst, netns, reason, dst_port: port, proto, verdict, .. } = *event;
+    let key = RecentKey { src, dst, netns, reason, port, proto, verdict };
+    if !refresh(&key, 1) {
+        add(&key, &event.src, 1, event.service);
+    }
+}
+
+/// Updates an entry. False if there is none.
+#[inline(always)]
+fn refresh(key: &RecentKey, more: u32) -> bool {
+    let Some(recent) = RECENT.get_ptr_mut(key) else { return false };
+    // SAFETY: the pointer is valid for the element. If another CPU
+    // writes at the same time, the count is too low.
+    let (recent, now_ns) = (unsafe { &mut *recent }, coarse_ns());
+    // Datagrams rarely write, so that CPUs do not contend for the cache line.
+    if more != 0 || recent.time_ns != now_ns {
+        (recent.time_ns, recent.count) = (now_ns, recent.count.saturating_add(more));
+    }
+    true
+}
+
+/// Adds an entry within the sender's rate, so that no sender flushes the history.
+#[inline(always)]
+fn add(key: &RecentKey, sender: &Ip, first: u32, service: u32) {
+    let is_known = remote_flags(sender) & (REMOTE_PODS | REMOTE_NODE) != 0;
+    let [_, b, _, d] = if is_known { sender.words() } else { [0; 4] };
+    let hash = (u64::from(b) << 32 | u64::from(d) ^ key.netns).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48;
+    let row = (hash as u32 & !1 | u32::from(key.verdict == FLOW_FORWARDED)) % (RECENT_GAP_ROW - 1);
+    let Some(rate) = RECENT_RATES.get_ptr_mut(row) else { return };
+    // SAFETY: as in `refresh`.
+    let (rate, time_ns) = (unsafe { &mut *rate }, coarse_ns());
+    let minutes = (time_ns / NS_PER_MINUTE) as u32;
+    let minute = minutes << 16;
+    let added = if *rate & !0xffff == minute { *rate & 0xffff } else { 0 };
+    if added >= RECENT_PER_MINUTE_MAX {
+        count(Metric::FlowNotKept);
+        if let Some(gap) = RECENT_RATES.get_ptr_mut(RECENT_GAP_ROW).filter(|_| key.verdict == FLOW_FORWARDED) {
+            // SAFETY: the pointer is valid for the row.
+            unsafe { *gap = minutes + 1 };
+        }
+        return;
+    }
+    *rate = minute | (added + 1);
+    let _ = RECENT.insert(key, Recent { time_ns, count: first, service }, 0);
+}

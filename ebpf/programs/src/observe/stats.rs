@@ -1,0 +1,58 @@
+//! Per-CPU service stats.
+
+use aya_ebpf::bindings::BPF_NOEXIST;
+use aya_ebpf::btf_maps::Array;
+use aya_ebpf::macros::btf_map;
+use skep_abi::ServiceStats;
+use skep_global::global;
+use skep_logic::latency_bucket;
+
+use crate::maps::SVC_STATS;
+
+/// Zeroed initial stats of a service. They do not fit on the stack.
+#[btf_map]
+static EMPTY_STATS: Array<ServiceStats, 1> = Array::new();
+
+/// Kind for [`add_stat`]: a flow or a UDP socket.
+pub const FLOW: u32 = 0;
+/// A TCP connection, by its latency in microseconds.
+pub const ESTABLISHED: u32 = 1;
+/// A refusal because there is no backend.
+pub const REFUSED: u32 = 2;
+/// A number of retransmitted segments.
+pub const RETRANSMITS: u32 = 3;
+
+/// Adds to the stats of a service.
+#[global]
+pub fn add_stat(service: u32, kind: u32, value: u32) {
+    if service == 0 {
+        return;
+    }
+    let mut stats = SVC_STATS.get_ptr_mut(&service);
+    if stats.is_none()
+        && let Some(none) = EMPTY_STATS.get(0)
+    {
+        // Another CPU may have added it meanwhile.
+        let _ = SVC_STATS.insert(&service, none, BPF_NOEXIST.into());
+        stats = SVC_STATS.get_ptr_mut(&service);
+    }
+    let Some(stats) = stats else { return };
+    // SAFETY: the pointer is valid for this CPU's element. If an interrupt changes it at the same
+    // time, one event may not be counted.
+    change(unsafe { &mut *stats }, kind, value);
+}
+
+#[inline(always)]
+fn change(stats: &mut ServiceStats, kind: u32, value: u32) {
+    match kind {
+        REFUSED => stats.refused += 1,
+        RETRANSMITS => stats.retransmits += u64::from(value),
+        ESTABLISHED => {
+            stats.connections += 1;
+            if let Some(count) = stats.latency.get_mut(latency_bucket(value)) {
+                *count = count.wrapping_add(1);
+            }
+        }
+        _ => stats.connections += 1,
+    }
+}

@@ -1,0 +1,20 @@
+//! The stages of a packet, in their order.
+//!
+//! 1. [`parse`] reads the headers, once.
+//! 2. [`classify`] finds out who sent the packet and whom it is for, and validates its source.
+//! 3. [`track`] finds and updates its connection, or adds one for a later stage.
+//! 4. [`translate`] chooses backends and source ports, and rewrites the packet.
+//! 5. [`enforce`] applies the policies.
+//! 6. [`route`] sends it to another host, or
+//! 7. [`deliver`] to a local pod.
+//!
+//! A packet between two pods skips stages 3 to 5, unless a policy selects one of them or they have
+//! a tracked connection.
+
+pub mod classify;
+pub mod deliver;
+pub mod enforce;
+pub mod parse;
+pub mod route;
+pub mod track;
+pub mod translate;

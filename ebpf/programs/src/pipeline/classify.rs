@@ -1,0 +1,136 @@
+//! Stage 2: finds the pods at both ends, and validates the source address. Policies identify peers
+//! by that address.
+
+use skep_abi::{
+    Be16, CONFIG_ENCRYPTED, CONFIG_MASQUERADE, CONFIG_MIXED_ROUTING, Metric, PROTO_ICMPV6, PROTO_UDP, REMOTE_NODE,
+    REMOTE_PODS, REMOTE_TUNNEL, TUNNEL_PORT,
+};
+use skep_global::global;
+use skep_logic::{Malformed, Packet as _, Transport};
+
+use crate::context::Context;
+use crate::kernel::skb::{Skb, mark};
+use crate::kernel::tunnel::tunnel_peer;
+use crate::maps::config;
+use crate::rare::fragment::is_release;
+use crate::step::{Step, drop_if};
+use crate::table::address::{IN_CLUSTER, find_egress, find_endpoint, is_node, is_pods, remote, remote_flags};
+
+/// A packet from a pod must have that pod's addresses.
+#[inline(always)]
+pub fn from_pod(skb: Skb, cx: &mut Context) -> Step {
+    drop_if(cx.ip.dst.is_multicast(), Metric::DropNotUnicast)?;
+    // A redirect keeps the tag, so the pod would choose the VLAN on the external interface.
+    drop_if(skb.is_of_vlan(), Metric::DropMalformed)?;
+    find_endpoint(&cx.ip.src, &mut cx.src);
+    let ([start, end], own) = (skb.words(6).ok_or(Malformed)?, cx.src.macs());
+    let has_own_mac = start == own[0] && end as u16 == own[1] as u16;
+    drop_if(cx.src.ifindex != skb.ifindex() || !has_own_mac, Metric::DropSpoofed)?;
+    // A pod is no router, so its errors are only about packets that it has received itself.
+    drop_if(cx.flow.transport == Transport::Error && cx.flow.tuple.src != cx.ip.src, Metric::DropMalformed)?;
+    destination(cx, false);
+    Ok(())
+}
+
+/// A packet on an external interface must not have the address of a local pod or, in tunnel mode,
+/// of any pod. With encryption, nodes too reach pods only through the tunnel.
+#[inline(always)]
+pub fn from_link(skb: Skb, cx: &mut Context) -> Step {
+    find_endpoint(&cx.ip.dst, &mut cx.dst);
+    let is_spoofed = if cx.overlay == 0 || cx.is_on(CONFIG_MIXED_ROUTING) {
+        find_endpoint(&cx.ip.src, &mut cx.src)
+    } else {
+        let nodes = if cx.is_on(CONFIG_ENCRYPTED) && cx.is_to_pod() { REMOTE_NODE } else { 0 };
+        // `skep net explain` cannot make outer headers, so it runs this for the tunnel too.
+        skb.ifindex() != cx.overlay && remote_flags(&cx.ip.src) & (REMOTE_PODS | nodes) != 0
+    };
+    drop_if(is_spoofed, Metric::DropPodSource)
+}
+
+/// A node may send a packet through the tunnel if it has the source address, or if that is outside
+/// the cluster, as with direct server return and replies to egress addresses.
+#[inline(always)]
+pub fn from_tunnel(skb: Skb, cx: &mut Context, is_ip: bool) -> Step {
+    /// `PACKET_HOST`. MAC addresses have no meaning inside the tunnel.
+    const FOR_THIS_HOST: u32 = 0;
+    // A clone has lost the outer headers. They were checked before it was made.
+    if !is_release(skb) {
+        if skb.mark() == mark::DECRYPTED {
+            skb.set_mark(0);
+        } else {
+            drop_if(cx.is_on(CONFIG_ENCRYPTED), Metric::DropUnencrypted)?;
+        }
+        // Other protocols have no use in the tunnel, and no source address to check.
+        drop_if(!is_ip, Metric::DropTunnelSource)?;
+        drop_if(tunnel_peer(skb, &mut cx.node) != config().ok_or(Malformed)?.vni, Metric::DropTunnelId)?;
+        drop_if(!may_tunnel(cx), Metric::DropTunnelSource)?;
+    }
+    find_endpoint(&cx.ip.dst, &mut cx.dst);
+    Ok(skb.ctx().change_type(FOR_THIS_HOST).map_err(|_| Malformed)?)
+}
+
+#[global]
+fn may_tunnel(cx: &Context) -> bool {
+    match remote(&cx.ip.src).filter(|source| source.flags & (REMOTE_PODS | REMOTE_NODE) != 0) {
+        Some(source) if source.node == cx.node => true,
+        source => remote(&cx.node)
+            .is_some_and(|node| node.flags & REMOTE_NODE != 0 && source.is_none_or(|source| source.id == node.id)),
+    }
+}
+
+/// Finds the local pod or the cluster prefix of the packet's destination, or of the one that its
+/// connection translates it to.
+#[global]
+pub fn destination(cx: &mut Context, is_translated: bool) {
+    let addr = if is_translated { &cx.conn.entry.to.dst } else { &cx.ip.dst };
+    cx.remote = 0;
+    if find_endpoint(addr, &mut cx.dst) {
+        cx.remote = IN_CLUSTER | REMOTE_PODS;
+    } else if (cx.overlay != 0 || cx.is_from_pod())
+        && let Some(prefix) = remote(addr)
+    {
+        cx.remote = IN_CLUSTER | if cx.overlay == 0 { prefix.flags & !REMOTE_TUNNEL } else { prefix.flags };
+        cx.node = prefix.node;
+    }
+}
+
+/// Whether it is a datagram to the port of the node's tunnel, on any host.
+#[inline(always)]
+pub fn has_tunnel_port(cx: &Context) -> bool {
+    cx.overlay != 0 && cx.ip.proto == PROTO_UDP && cx.flow.tuple.dst_port == Be16::new(TUNNEL_PORT)
+}
+
+/// Drops a forwarded packet that would arrive at a tunnel device. With the node's source address,
+/// the receiver would trust its content.
+#[inline(always)]
+pub fn guard_tunnel(cx: &Context) -> Step {
+    drop_if(has_tunnel_port(cx) && cx.remote & REMOTE_PODS == 0, Metric::DropTunnelPort)
+}
+
+/// Drops a packet on its way out of an external interface that should have been encrypted. Until
+/// the node knows the pod CIDRs, that is true of all that its pods send (ADR 324).
+#[inline(always)]
+pub fn guard_encryption(cx: &Context) -> Step {
+    if !cx.is_on(CONFIG_ENCRYPTED) {
+        return Ok(());
+    }
+    let to = remote_flags(&cx.ip.dst);
+    let is_exposed = if cx.is_from_pod() { to & REMOTE_NODE != 0 || !is_pods(&cx.ip.src) } else { has_tunnel_port(cx) };
+    drop_if(to & REMOTE_PODS != 0 || is_exposed, Metric::DropUnencrypted)
+}
+
+/// Checks a packet from another host that is left to the host stack.
+#[global]
+pub fn guard_transit(cx: &mut Context) -> Step {
+    if is_node(&cx.ip.dst) {
+        return Ok(());
+    }
+    // The stack would send a packet to an egress address back to the router. Neighbours ask by
+    // ICMPv6.
+    if find_egress(&cx.ip.dst, &mut cx.egress) && cx.egress.addr == cx.ip.dst {
+        return drop_if(cx.ip.proto != PROTO_ICMPV6, Metric::DropNoRoute);
+    }
+    // A pod's packet that leaves through a node other than its gateway would keep its address.
+    let leaves = cx.is_on(CONFIG_MASQUERADE) && is_pods(&cx.ip.src) && remote_flags(&cx.ip.dst) == 0;
+    drop_if(leaves && !find_egress(&cx.ip.src, &mut cx.egress), Metric::DropNoGateway)
+}

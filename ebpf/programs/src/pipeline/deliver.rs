@@ -1,0 +1,47 @@
+//! Stage 7: hands the packet over, as a router does: to a local pod, a neighbour or the tunnel. If
+//! its TTL has expired, the host stack gets it instead.
+
+use skep_abi::{CONFIG_ENCRYPTED, TUNNEL_MAC};
+use skep_global::global;
+use skep_logic::set_hops;
+
+use crate::context::Context;
+use crate::kernel::skb::{Skb, mark, redirect_peer};
+use crate::kernel::tunnel::encapsulate;
+use crate::step::{Step, Stop};
+
+/// Delivers the packet to the pod `cx.dst`.
+#[global]
+pub fn to_pod(skb: Skb, cx: &mut Context) -> Step {
+    hop(skb, cx)?;
+    skb.store(0, cx.dst.macs(), false)?;
+    redirect_peer(cx.dst.ifindex)
+}
+
+/// Sends the packet by `cx.route`. With `is_decided`, that leads to `host_egress`, which may skip
+/// it.
+#[inline(always)]
+pub fn to_next_hop(skb: Skb, cx: &mut Context, is_decided: bool) -> Step {
+    hop(skb, cx)?;
+    if is_decided && !cx.is_on(CONFIG_ENCRYPTED) {
+        skb.set_mark(mark::DECIDED);
+    }
+    cx.route.redirect()
+}
+
+/// Sends the packet through the tunnel to `cx.node`.
+#[inline(always)]
+pub fn to_tunnel(skb: Skb, cx: &mut Context) -> Step {
+    hop(skb, cx)?;
+    skb.store(0, &[TUNNEL_MAC; 2], false)?;
+    encapsulate(skb, &cx.node)
+}
+
+/// Decrements the TTL (RFC 1812, 5.3.1).
+#[inline(always)]
+pub fn hop(mut skb: Skb, cx: &mut Context) -> Step {
+    match cx.ip.hops() {
+        ..=1 => Err(Stop::PASS),
+        hops => Ok(set_hops(&mut skb, &mut cx.ip, hops - 1)?),
+    }
+}

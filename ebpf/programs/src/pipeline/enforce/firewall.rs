@@ -1,0 +1,106 @@
+//! The host firewall: checks the node's own packets, and those to its Services' frontends, against
+//! the NodeNetworkPolicies.
+//!
+//! The node's packets are checked as its stack sees them: after all translation on the way in, and
+//! before any on the way out.
+
+use skep_abi::{Be16, CONFIG_NODE_POLICY, EP_INGRESS, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP, TcProgram, ZONE_NODE};
+use skep_global::global;
+use skep_logic::{End, Packet as _, Part, Transport};
+
+use crate::context::Context;
+use crate::kernel::fib::ANY_LEN;
+use crate::kernel::skb::Skb;
+use crate::kernel::socket::NODE_NETNS;
+use crate::maps::config;
+use crate::pipeline::enforce::verdict::{EP_FRONTEND, is_allowed, judge};
+use crate::pipeline::{classify, track};
+use crate::step::Step;
+use crate::table::address::is_node;
+use crate::table::policy::peer;
+use crate::table::service::is_frontend;
+
+const DNS_PORT: Be16 = Be16::new(53);
+
+/// The node's part in a packet.
+#[repr(u32)]
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// The packet is left to the host stack.
+    Receiver,
+    /// It comes from the host stack.
+    Sender,
+    /// It comes from another host, and may be for a Service. It is not translated yet.
+    Frontend,
+}
+
+/// Applies the node's policies, if it has any.
+#[inline(always)]
+pub fn check(skb: Skb, cx: &mut Context, role: Role) -> Step {
+    if !cx.is_on(CONFIG_NODE_POLICY) || !enter_node_zone(skb, cx, role) {
+        return Ok(());
+    }
+    track::track_packet(cx);
+    let verdict = if is_allowed(cx) { Ok(()) } else { judge(skb, cx) };
+    (cx.flow.tuple.zone, cx.conn) = (0, cx.saved);
+    verdict
+}
+
+/// Whether the policies apply to the packet. If so, sets its ends and its zone.
+#[global]
+fn enter_node_zone(skb: Skb, cx: &mut Context, role: Role) -> bool {
+    let tuple = &cx.flow.tuple;
+    // The node always reaches its pods.
+    let directions = if is_at_pod(cx) || role == Role::Frontend { EP_INGRESS } else { !0 };
+    let flags = config().map_or(0, |config| config.node_policy()) & directions;
+    let applies = flags != 0
+        && match role {
+            Role::Receiver => !is_exempt(skb, cx) && is_local(skb, cx),
+            // The node is also a router, whose errors are about flows that it does not track.
+            Role::Sender => skb.is_from_host() && cx.flow.transport != Transport::Error && !is_exempt(skb, cx),
+            Role::Frontend => {
+                cx.flow.transport == Transport::Ports
+                    && !cx.conn.is_reply()
+                    && is_frontend(&tuple.dst, tuple.dst_port.to_ne(), tuple.proto.into())
+            }
+        };
+    if applies {
+        let node =
+            End { ifindex: 0, flags: flags | if role == Role::Frontend { EP_FRONTEND } else { 0 }, netns: NODE_NETNS };
+        (cx.search.src, cx.search.dst) =
+            if role == Role::Sender { (node, End::default()) } else { (End::default(), node) };
+        (cx.search.is_from_stack, cx.flow.tuple.zone, cx.saved) = (false, ZONE_NODE, cx.conn);
+    }
+    applies
+}
+
+#[inline(always)]
+const fn is_at_pod(cx: &Context) -> bool {
+    matches!(cx.hook, TcProgram::PodEgress | TcProgram::PodIngress)
+}
+
+/// Whether no rule applies to a packet: it is for a VLAN interface, of neighbour or multicast
+/// discovery, of the tunnel, or between a pod and the node's DNS server.
+#[global]
+fn is_exempt(skb: Skb, cx: &Context) -> bool {
+    let (ip, tuple) = (&cx.ip, &cx.flow.tuple);
+    if is_at_pod(cx) {
+        // Policies know the DNS server as a pod.
+        let (own, port) =
+            if cx.hook == TcProgram::PodIngress { (&ip.src, tuple.src_port) } else { (&ip.dst, tuple.dst_port) };
+        return matches!(ip.proto, PROTO_UDP | PROTO_TCP) && port == DNS_PORT && peer(own, u64::MAX).identity != 0;
+    }
+    // RFC 4861 and RFC 3810.
+    let is_discovery = || ip.proto == PROTO_ICMPV6 && matches!(skb.load(ip.l4), Some([130..=137 | 143]));
+    skb.is_of_vlan() || (ip.part == Part::Whole && (classify::has_tunnel_port(cx) || is_discovery()))
+}
+
+/// Whether the stack does not forward a packet. The host also accepts multicast, and the addresses
+/// of all its other interfaces.
+#[inline(always)]
+fn is_local(skb: Skb, cx: &mut Context) -> bool {
+    is_node(&cx.ip.dst)
+        || cx.ip.dst.is_multicast()
+        || (!cx.route.ask(skb.ifindex(), &cx.ip.src, &cx.ip.dst, ANY_LEN).find(skb, &cx.ip.dst, 0)
+            && cx.route.is_local())
+}

@@ -1,0 +1,146 @@
+//! The verdict on a packet, by its connection or by the policy tables.
+
+use skep_abi::{
+    Be16, CONFIG_FOLLOWED, CT_ALLOWED, CT_DENIED, CT_ONE_WAY, CtKind, FLOW_AUDITED, FLOW_DECIDED, Metric, PROTO_TCP,
+    REASON_ALLOWED, ZONE_NODE,
+};
+use skep_global::global;
+use skep_logic::{TCP_RST, Transport, Verdict, denied, evaluate, verdict_stamp};
+
+use crate::context::Context;
+use crate::kernel::skb::Skb;
+use crate::kernel::socket::{TCP_LISTEN, is_connected, socket_state};
+use crate::maps::count;
+use crate::observe::event::report_packet;
+use crate::pipeline::track;
+use crate::step::{Step, drop_if};
+use crate::table::conntrack::{demote_connection, find_connection, generation};
+use crate::table::policy::Rules;
+
+/// Flag of [`skep_logic::End::flags`]: the end is a Service's frontend, which opens no connection.
+pub const EP_FRONTEND: u32 = 1 << 16;
+
+/// The end of a packet that opened its connection.
+#[repr(u32)]
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Opener {
+    /// The policies must allow both.
+    Unknown,
+    Source,
+    Destination,
+}
+
+/// Whether the current policy has allowed the packet's connection. A SYN may be for a new one.
+#[inline(always)]
+pub fn is_allowed(cx: &Context) -> bool {
+    !cx.conn.is(CtKind::NONE) && !cx.flow.is_syn() && cx.conn.verdict(generation()) == CT_ALLOWED
+}
+
+/// Evaluates the policies for the ends in `cx.search`, and keeps the verdict.
+#[inline(always)]
+pub fn judge(skb: Skb, cx: &mut Context) -> Step {
+    drop_if(cx.flow.transport == Transport::Truncated, Metric::DropMalformed)?;
+    drop_if(cx.flow.transport == Transport::Fragment, Metric::DropFragment)?;
+    cx.generation = generation();
+    if cx.flow.transport == Transport::Error {
+        return judge_error(cx);
+    }
+    let verdict = judge_flow(skb, cx);
+    if verdict.is_err() && !cx.flow.is_syn() {
+        demote_connection(&cx.conn);
+    }
+    verdict
+}
+
+#[global]
+fn judge_flow(skb: Skb, cx: &mut Context) -> Step {
+    let goes_on = !cx.conn.is(CtKind::NONE) && !cx.flow.is_syn();
+    let held = if goes_on { cx.conn.verdict(cx.generation) } else { 0 };
+    drop_if(held == CT_DENIED, reason(cx, denied(&cx.search.dst)))?;
+    let opener = match goes_on {
+        true if cx.conn.is_reply() => Opener::Destination,
+        false if cx.ip.proto == PROTO_TCP && !cx.flow.opens => find_opener(skb, cx),
+        _ => Opener::Source,
+    };
+    cx.key.set(&cx.flow.tuple);
+    cx.search.is_open = held & CT_ALLOWED != 0;
+    let verdict = evaluate_policies(cx, opener);
+    let is_new_direction = cx.conn.is_reply() && !goes_on;
+    if goes_on || (verdict.is_ok() && !cx.conn.is(CtKind::NONE) && !is_new_direction) {
+        let bits =
+            verdict_stamp(cx.generation, cx.conn.entry.serial) | if verdict.is_ok() { CT_ALLOWED } else { CT_DENIED };
+        cx.conn.with_row(|row| row.verdict = bits);
+        return verdict;
+    }
+    verdict?;
+    if cx.conn.is(CtKind::POLICY) {
+        cx.conn.release();
+    }
+    if !cx.conn.is(CtKind::NONE) || cx.flow.tcp_flags & TCP_RST != 0 {
+        return Ok(());
+    }
+    track::prepare(skb, cx, CtKind::POLICY.0, opener == Opener::Destination);
+    cx.new.verdict = CT_ALLOWED;
+    cx.conn.entry.flags = if cx.search.dst.flags & EP_FRONTEND == 0 { 0 } else { CT_ONE_WAY };
+    let is_full = track::add_as_is(cx) == Err(Metric::DropTableFull.into());
+    // An open connection goes on without an entry, because its socket tells who opened it.
+    drop_if(is_full && !cx.flow.is_midstream(), Metric::DropTableFull)
+}
+
+/// An ICMP error passes if the connection that it is about does, or else like any ICMP packet.
+#[global]
+fn judge_error(cx: &mut Context) -> Step {
+    // The host stack sees a packet before it is masqueraded, when its replies have no key.
+    (cx.key, cx.rival) = (cx.flow.tuple.reversed(), cx.conn);
+    if (!cx.rival.is(CtKind::NONE) || (cx.search.is_from_stack && find_connection(&cx.key, &mut cx.rival, cx.now)))
+        && cx.rival.verdict(cx.generation) & CT_ALLOWED != 0
+    {
+        return Ok(());
+    }
+    (cx.key.src, cx.key.dst, cx.key.proto, cx.search.is_open) = (cx.ip.src, cx.ip.dst, cx.ip.proto, false);
+    evaluate_policies(cx, Opener::Source)
+}
+
+/// The verdict on a packet with the tuple `cx.key`.
+#[global]
+fn evaluate_policies(cx: &mut Context, opener: Opener) -> Step {
+    let by_source = (opener != Opener::Unknown).then_some(opener == Opener::Source);
+    let verdict = evaluate(&Rules, &cx.key, by_source, &mut cx.search);
+    drop_if(verdict != Verdict::Pass, reason(cx, verdict))?;
+    if cx.search.audit != Verdict::Pass {
+        count(Metric::PolicyAudited);
+        report_packet(cx, FLOW_AUDITED, reason(cx, cx.search.audit) as u32);
+    }
+    if cx.is_on(CONFIG_FOLLOWED) {
+        report_packet(cx, FLOW_DECIDED, REASON_ALLOWED);
+    }
+    Ok(())
+}
+
+#[inline(always)]
+fn reason(cx: &Context, verdict: Verdict) -> Metric {
+    match (cx.flow.tuple.zone == ZONE_NODE, verdict == Verdict::Egress) {
+        (false, false) => Metric::DropIngressPolicy,
+        (false, true) => Metric::DropEgressPolicy,
+        (true, false) => Metric::DropNodeIngressPolicy,
+        (true, true) => Metric::DropNodeEgressPolicy,
+    }
+}
+
+/// Finds out who opened a TCP connection that is older than the policies. A local end has accepted
+/// it if a socket still listens at its port.
+#[global]
+fn find_opener(skb: Skb, cx: &mut Context) -> Opener {
+    let (src, dst) = (&cx.search.src, &cx.search.dst);
+    if dst.flags & EP_FRONTEND != 0 {
+        return Opener::Source;
+    }
+    let (netns, is_source) = if src.netns == 0 { (dst.netns, false) } else { (src.netns, true) };
+    cx.key = if is_source { cx.flow.tuple.reversed() } else { cx.flow.tuple };
+    if netns == 0 || !is_connected(skb, netns, &cx.key) {
+        return Opener::Unknown;
+    }
+    // Only a listening socket matches port 0 of the peer.
+    cx.key.src_port = Be16::new(0);
+    if (socket_state(skb, netns, &cx.key) == TCP_LISTEN) == is_source { Opener::Destination } else { Opener::Source }
+}

@@ -1,0 +1,220 @@
+//! Stage 3: finds and updates the packet's connection. Later stages add connections through it.
+
+use skep_abi::{Be16, CT_CHAINED, CT_COUNTERS, CT_SNAT, CtKind, Metric, PROTO_TCP, REMOTE_PODS, TcProgram};
+use skep_global::global;
+use skep_logic::{
+    PORT_TRIES, TCP_ACK, TCP_SYN, Transport, first_status, is_closed, is_reopenable, is_tentative, snat_port,
+};
+
+use crate::context::Context;
+use crate::kernel::random;
+use crate::kernel::skb::Skb;
+use crate::kernel::socket::{NODE_NETNS, is_connected, socket_state};
+use crate::maps::{config, count};
+use crate::step::{Step, drop_if};
+use crate::table::address::{is_node, remote_flags};
+use crate::table::backend::{answered, attempted, seed};
+use crate::table::conntrack::{
+    Added, abandon, claim, commit, find_connection, may_be_tracked, now, reserve, update_connection,
+};
+use crate::table::policy::peer;
+use crate::table::service::is_frontend;
+
+/// From this attempt on, a new connection takes the port of a closed one.
+const TRIES_FREE: u32 = 2;
+/// Lower ports are privileged. Some servers, such as NFS, accept no others.
+const UNPRIVILEGED: u16 = 1_024;
+
+// Groups of owners. Namespaces follow, by their hash, and then the members of all groups.
+const OUTSIDE: u32 = 0;
+const HOST: u32 = 1;
+const OTHER_NODES: u32 = 2;
+const GROUPS: u32 = CT_COUNTERS as u32 / 2;
+
+/// Whether a packet needs stages 3 to 5, although its destination is no Service.
+#[inline(always)]
+pub fn is_needed(cx: &Context) -> bool {
+    cx.is_enforced() || may_be_tracked(&cx.flow.tuple)
+}
+
+/// Finds the packet's connection and updates it.
+#[global]
+pub fn track_packet(cx: &mut Context) {
+    cx.now = now();
+    cx.conn.clear();
+    let flow = &cx.flow;
+    if matches!(flow.transport, Transport::Fragment | Transport::Truncated)
+        || !find_connection(&flow.tuple, &mut cx.conn, cx.now)
+        || flow.transport == Transport::Error
+    {
+        return;
+    }
+    if flow.is_syn() && is_reopenable(cx.conn.status) {
+        return cx.conn.release();
+    }
+    update_connection(&mut cx.conn, flow, cx.now);
+    if flow.tcp_flags & TCP_SYN != 0 {
+        note_handshake(cx);
+    }
+}
+
+/// Tells outlier detection of a SYN to a backend, or of its answer.
+#[global]
+pub fn note_handshake(cx: &Context) {
+    if cx.conn.is(CtKind::SERVICE) && cx.ip.proto == PROTO_TCP {
+        match (cx.conn.is_reply(), cx.flow.tcp_flags & TCP_ACK != 0) {
+            (false, false) => attempted(&cx.conn.backend(&cx.flow.tuple)),
+            (true, true) => answered(&cx.conn.backend(&cx.flow.tuple)),
+            _ => {}
+        }
+    }
+}
+
+/// Prepares a connection without translation or verdict, for the caller to adjust and [`add`].
+/// `is_reply` is set if the packet's destination has opened it.
+#[global]
+pub fn prepare(skb: Skb, cx: &mut Context, kind: u8, is_reply: bool) {
+    cx.new.original = if is_reply { cx.flow.tuple.reversed() } else { cx.flow.tuple };
+    (cx.new.status, cx.new.verdict, cx.new.acks) = (first_status(&cx.flow, is_reply, cx.now), 0, [0; 2]);
+    let from = if cx.is_from_pod() { REMOTE_PODS } else { remote_flags(&cx.ip.src) };
+    choose_owners(cx, from, !cx.is_inbound() && skb.is_from_host());
+    let ifindex = if cx.is_inbound() && from & REMOTE_PODS == 0 { skb.ifindex() } else { 0 };
+    let entry = &mut cx.conn.entry;
+    entry.to.set(&cx.new.original);
+    (entry.kind, entry.flags, entry.service, entry.ifindex) = (CtKind(kind), 0, 0, ifindex);
+}
+
+/// Charges a pod and its namespace for their connections. Other senders are too many, so each of
+/// their destinations has a share. `from` has the sender's [`remote_flags`].
+#[global]
+pub fn choose_owners(cx: &mut Context, from: u32, is_from_host: bool) {
+    let (tuple, seed) = (&cx.flow.tuple, seed());
+    let hash =
+        |word: u32, len: u32| ((u64::from(word ^ seed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as u32 * len) >> 16;
+    let namespace = |id| OTHER_NODES + 1 + hash(id, GROUPS - OTHER_NODES - 1);
+    let target = tuple.dst.words()[3] ^ tuple.dst_port.to_ne();
+    let (group, member) = match from {
+        _ if cx.is_from_pod() => (namespace(cx.src.namespace), cx.src.ifindex),
+        _ if from & REMOTE_PODS != 0 => (namespace(peer(&tuple.src, u64::MAX).namespace), tuple.src.words()[3]),
+        _ if is_from_host => (HOST, target),
+        0 => (OUTSIDE, target),
+        _ => (OTHER_NODES, target),
+    };
+    cx.new.owners = [group as u16, (GROUPS + hash(member.wrapping_add(group << 8), GROUPS)) as u16];
+}
+
+/// Adds the prepared connection. A translated one gets a source port that nothing else uses. If
+/// another CPU has added a connection for the tuple meanwhile, the packet gets that.
+#[inline(always)]
+pub fn add(skb: Skb, cx: &mut Context) -> Step {
+    add_with(cx, |cx| if cx.conn.is(CtKind::DSR) { Added::Yes } else { allocate_port(skb, cx) })
+}
+
+/// As [`add`], with the source port that the connection has.
+#[inline(always)]
+pub fn add_as_is(cx: &mut Context) -> Step {
+    add_with(cx, |cx| if cx.conn.is(CtKind::DSR) { Added::Yes } else { reserve(&cx.new.original, &cx.conn) })
+}
+
+#[inline(always)]
+fn add_with(cx: &mut Context, reserve: impl FnOnce(&mut Context) -> Added) -> Step {
+    if !claim(&cx.new, &mut cx.conn, &mut cx.cursor, cx.generation) {
+        cx.conn.clear();
+        return Err(Metric::DropTableFull.into());
+    }
+    let mut added = reserve(cx);
+    if added == Added::Yes {
+        added = commit(&cx.new, &mut cx.conn);
+    } else {
+        abandon(&mut cx.conn);
+    }
+    drop_if(added == Added::NoRoom, Metric::DropTableFull)?;
+    drop_if(added == Added::Taken && !find_connection(&cx.flow.tuple, &mut cx.conn, cx.now), Metric::DropNatPorts)
+}
+
+/// Whether a connection has the replies to `cx.conn`'s translated tuple. It is then in `cx.rival`.
+/// A closed or tentative one can be evicted instead.
+#[global]
+pub fn has_rival(cx: &mut Context, evicts_closed: bool, evicts_tentative: bool) -> bool {
+    cx.key = cx.conn.entry.to.reversed();
+    if find_connection(&cx.key, &mut cx.rival, cx.now) {
+        let is_evicted = evicts_tentative && is_tentative(cx.rival.status.state);
+        if is_evicted {
+            count(Metric::CtEvicted);
+        }
+        if is_evicted || (evicts_closed && is_closed(cx.rival.status.state)) {
+            cx.rival.release();
+        }
+    }
+    !cx.rival.is(CtKind::NONE)
+}
+
+/// Chooses and reserves a source port (ADR 222).
+#[global]
+fn allocate_port(skb: Skb, cx: &mut Context) -> Added {
+    if config().is_none_or(|config| config.nat_port_min > config.nat_port_max) || cx.conn.entry.to.src.is_none() {
+        return Added::Taken;
+    }
+    // A client must not choose a port on the node's address: a host listener might use it later.
+    // A local pod gets a new port, so that its direct connections to the backend rarely collide.
+    let may_keep = cx.conn.entry.flags & CT_SNAT == 0 && cx.conn.is(CtKind::SERVICE);
+    let keeps = may_keep && (cx.is_inbound() || cx.new.original.src_port.get() < UNPRIVILEGED);
+    for attempt in 0..=PORT_TRIES {
+        if attempt > 0 {
+            choose_port(cx, attempt - 1);
+        } else if !keeps {
+            continue;
+        }
+        // A SYN flood must not hold all ports towards a backend.
+        let insists = attempt == PORT_TRIES && cx.is_inbound() && cx.flow.is_syn();
+        if !has_rival(cx, attempt == 0 || attempt > TRIES_FREE, insists)
+            && !is_masqueraded(cx)
+            && !has_other_owner(skb, cx)
+        {
+            match reserve(&cx.new.original, &cx.conn) {
+                Added::Taken => {}
+                added => return added,
+            }
+        }
+    }
+    cx.conn.entry.to.src_port = cx.new.original.src_port;
+    if may_keep { reserve(&cx.new.original, &cx.conn) } else { Added::Taken }
+}
+
+#[global]
+fn choose_port(cx: &mut Context, attempt: u32) {
+    let port =
+        config().map(|config| snat_port(config, &cx.new.original, cx.conn.is(CtKind::SERVICE), attempt, random()));
+    cx.conn.entry.to.src_port = port.unwrap_or(Be16::new(0));
+}
+
+/// Whether a pod already sends out of the cluster with the translated tuple, on its own.
+#[inline(always)]
+fn is_masqueraded(cx: &mut Context) -> bool {
+    cx.hook == TcProgram::PodEgress
+        && cx.remote == 0
+        && find_connection(&cx.conn.entry.to, &mut cx.rival, cx.now)
+        && cx.rival.entry.flags & CT_CHAINED == 0
+}
+
+/// Whether the port belongs to a frontend or a socket, which are not in the table. `cx.key` has the
+/// tuple of replies.
+#[global]
+fn has_other_owner(skb: Skb, cx: &Context) -> bool {
+    let to = &cx.conn.entry.to;
+    if cx.conn.entry.flags & CT_SNAT != 0 || !(cx.is_inbound() || cx.is_from_pod()) {
+        return is_frontend(&to.src, to.src_port.to_ne(), to.proto.into())
+            || socket_state(skb, NODE_NETNS, &cx.key) != 0;
+    }
+    if to.proto != PROTO_TCP || !cx.is_inbound() {
+        return false;
+    }
+    let netns = match cx.dst.netns {
+        0 if is_node(&to.dst) => NODE_NETNS,
+        // The backend's sockets are out of reach, so the client's port is assumed to be in use.
+        0 => return to.src_port == cx.new.original.src_port,
+        netns => netns,
+    };
+    // The socket of a connection that is picked up is that connection's own.
+    cx.flow.opens && is_connected(skb, netns, to)
+}

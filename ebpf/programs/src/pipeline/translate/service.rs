@@ -1,0 +1,252 @@
+//! Per-packet load balancing, for traffic that no socket hook has translated: from outside, and
+//! from pods whose sockets the hooks do not see or leave alone.
+
+use aya_ebpf::btf_maps::lpm_trie::Key;
+use skep_abi::{
+    CONFIG_FOREIGN, CONFIG_WATCHED, CT_COUNTED, CT_ENDED, CT_ONE_WAY, CT_SNAT, CtKind, FLOW_FORWARDED, FLOW_REFUSED,
+    Metric, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, REMOTE_NODE, REMOTE_PODS,
+    SCOPE_EXTERNAL, SVC_DSR, SVC_EXTERNAL, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_SOURCES,
+    SVC_TWO_SCOPES, Source, SvcKey,
+};
+use skep_global::global;
+use skep_logic::{
+    Part, Previous, Selection, Transport, find, find_internal, flow_hash, hashed_port, is_certain, is_hashed,
+    is_in_place, is_service_address, pick,
+};
+
+use crate::context::Context;
+use crate::kernel::fib::ANY_LEN;
+use crate::kernel::skb::Skb;
+use crate::maps::{SOURCES, config};
+use crate::observe::event::report_packet;
+use crate::observe::stats::{FLOW, REFUSED, add_stat};
+use crate::pipeline::{classify, route, track};
+use crate::rare::answer::{CLOSED_PORT, echo, reject};
+use crate::step::Step;
+use crate::table::address::{find_link, is_of_stack, is_pods, remote_flags};
+use crate::table::service::Services;
+
+/// The flags of a node port whose backends depend on the client.
+const SPLIT_NODE_PORT: u32 = SVC_NODE_PORT | SVC_TWO_SCOPES;
+
+/// Result of [`find_service`] and [`pick_backend`].
+#[repr(u32)]
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lookup {
+    /// The packet is not for a service, or its connection keeps its backend.
+    Unchanged,
+    /// `cx.picked` has the result.
+    Found,
+    /// The service IP does not expose this port.
+    OtherPort,
+    /// The client is not in `loadBalancerSourceRanges`.
+    SourceDenied,
+    /// The service has no backend for this client.
+    NoBackend,
+    /// Every attempt raced with an update.
+    Raced,
+    /// The connection is not tracked, and its backend cannot be determined.
+    UnknownBackend,
+}
+
+/// Gives a packet for a Service a connection to a backend, or refuses it. Datagrams and repeated
+/// SYNs keep their backend while the Service lists it.
+#[inline(always)]
+pub fn balance(skb: Skb, cx: &mut Context) -> Step {
+    if cx.conn.is_reply() {
+        return Ok(());
+    }
+    if !cx.flow.opens && !cx.conn.is(CtKind::NONE) {
+        return if cx.conn.status.flags & CT_ENDED == 0 { Ok(()) } else { reject(skb, cx, CLOSED_PORT) };
+    }
+    if cx.flow.opens || (cx.flow.is_midstream() && (cx.is_inbound() || cx.remote == 0)) {
+        connect_to_backend(skb, cx)
+    } else if cx.flow.transport == Transport::Error && cx.is_inbound() {
+        forward_error(skb, cx)
+    } else {
+        Ok(())
+    }
+}
+
+#[global]
+fn connect_to_backend(skb: Skb, cx: &mut Context) -> Step {
+    let mut found = find_service(cx);
+    if found == Lookup::Found {
+        found = pick_backend(cx);
+    }
+    match found {
+        Lookup::Unchanged => return Ok(()),
+        Lookup::Found => {}
+        _ => return refuse(skb, cx, found),
+    }
+    if !cx.conn.is(CtKind::NONE) {
+        cx.conn.release();
+    }
+    prepare_connection(skb, cx);
+    track::add(skb, cx)?;
+    if cx.flow.opens {
+        track::note_handshake(cx);
+        add_stat(cx.conn.entry.service, FLOW, 0);
+        if cx.is_on(CONFIG_WATCHED) {
+            report_packet(cx, FLOW_FORWARDED, 0);
+        }
+    }
+    Ok(())
+}
+
+#[global]
+fn refuse(skb: Skb, cx: &mut Context, why: Lookup) -> Step {
+    if !matches!(why, Lookup::OtherPort | Lookup::UnknownBackend) {
+        cx.service = cx.picked.frontend.service;
+    }
+    let reason = match why {
+        // The checksum of a fragmented echo request is not known.
+        Lookup::OtherPort if cx.ip.part == Part::Whole && matches!(cx.ip.proto, PROTO_ICMP | PROTO_ICMPV6) => {
+            return echo(skb, cx);
+        }
+        Lookup::OtherPort => REASON_UNKNOWN_PORT,
+        Lookup::UnknownBackend => REASON_UNKNOWN_BACKEND,
+        Lookup::SourceDenied => return Err(Metric::DropSource.into()),
+        Lookup::NoBackend => {
+            add_stat(cx.service, REFUSED, 0);
+            // Without an answer, a load balancer tries another node.
+            if cx.picked.frontend.flags & SVC_REMOTE_ONLY != 0 {
+                return Err(Metric::DropNoLocalBackend.into());
+            }
+            cx.count(skb, Metric::DropNoBackend);
+            Metric::DropNoBackend as u32
+        }
+        _ => return Err(Metric::DropBackendRace.into()),
+    };
+    report_packet(cx, FLOW_REFUSED, reason);
+    reject(skb, cx, CLOSED_PORT)
+}
+
+/// A router's error about a connection with direct server return may arrive at any node.
+#[global]
+fn forward_error(skb: Skb, cx: &mut Context) -> Step {
+    if find_service(cx) != Lookup::Found || cx.picked.frontend.flags & SVC_DSR == 0 || pick_backend(cx) != Lookup::Found
+    {
+        return Ok(());
+    }
+    cx.conn.entry.to.dst = cx.picked.backend.addr;
+    classify::destination(cx, true);
+    if cx.is_to_pod() || is_of_stack(&cx.picked.backend.addr) {
+        classify::destination(cx, false);
+        return Ok(());
+    }
+    route::route_unchanged(skb, cx)
+}
+
+#[global]
+fn find_service(cx: &mut Context) -> Lookup {
+    let (tuple, services) = (&cx.flow.tuple, Services { is_inside: !cx.is_inbound(), ..Services::OUTSIDE });
+    cx.frontend = SvcKey { addr: tuple.dst, port: tuple.dst_port, proto: tuple.proto, scope: SCOPE_EXTERNAL };
+    // If another CNI manages the pod network, another service proxy may know the connection.
+    let may_be_known_elsewhere = !cx.flow.opens && cx.is_on(CONFIG_FOREIGN);
+    let frontend = &mut cx.picked.frontend;
+    if !find(&services, &mut cx.frontend, frontend) {
+        let is_refused = !may_be_known_elsewhere && is_service_address(&services, tuple.dst);
+        if !is_refused && matches!(cx.conn.entry.kind, CtKind::SERVICE | CtKind::DSR) {
+            cx.conn.release();
+        }
+        return if is_refused { Lookup::OtherPort } else { Lookup::Unchanged };
+    }
+    if services.is_inside {
+        return Lookup::Found;
+    }
+    // A pod of another node is inside the cluster too. Its node translates all but our node ports.
+    if frontend.flags & SPLIT_NODE_PORT == SPLIT_NODE_PORT
+        && is_pods(&tuple.src)
+        && !find_internal(&services, &mut cx.frontend, frontend)
+    {
+        return Lookup::Raced;
+    }
+    if (may_be_known_elsewhere && !is_hashed(frontend, false)) || frontend.flags & (SVC_NODE_PORT | SVC_EXTERNAL) == 0 {
+        return Lookup::Unchanged;
+    }
+    let client = || Key::new(Source::BITS, Source { service: frontend.service, addr: tuple.src });
+    if frontend.flags & SVC_SOURCES == 0 || SOURCES.get(&client()).is_some() {
+        Lookup::Found
+    } else {
+        Lookup::SourceDenied
+    }
+}
+
+/// The backend of the packet's connection, if that is to the service in `cx.picked`.
+#[inline(always)]
+fn previous(cx: &Context) -> Previous {
+    let entry = &cx.conn.entry;
+    let known = !cx.conn.is(CtKind::NONE) && entry.service == cx.picked.frontend.service;
+    let row = if known { cx.conn.with_row(|row| row.backend) } else { 0 };
+    Previous { known, addr: entry.to.dst, port: entry.to.dst_port, row }
+}
+
+/// Whether the Service still admits the packet's client, and lists its backend in the same row.
+#[global]
+pub fn is_backend_listed(cx: &mut Context) -> bool {
+    find_service(cx) == Lookup::Found && is_in_place(&Services::OUTSIDE, &cx.picked.frontend, &previous(cx))
+}
+
+#[global]
+fn pick_backend(cx: &mut Context) -> Lookup {
+    let (tuple, frontend, last) = (&cx.flow.tuple, &cx.picked.frontend, previous(cx));
+    let mut services = Services::OUTSIDE;
+    if is_hashed(frontend, !cx.is_inbound()) {
+        services.hash = flow_hash(&cx.frontend, &tuple.src, hashed_port(frontend, tuple.src_port)).into();
+    }
+    if !cx.flow.opens && !is_certain(&services, frontend, &tuple.src) {
+        return Lookup::UnknownBackend;
+    }
+    let selection = pick(&services, &cx.frontend, &mut cx.picked, &tuple.src, last);
+    let (backend, to) = (&cx.picked.backend, &cx.conn.entry.to);
+    match selection {
+        Selection::Backend if last.known && to.dst == backend.addr && to.dst_port == backend.port => {
+            if last.row != cx.picked.row {
+                cx.conn.with_row(|row| row.backend = cx.picked.row);
+            }
+            Lookup::Unchanged
+        }
+        Selection::Backend => Lookup::Found,
+        Selection::NoBackend => Lookup::NoBackend,
+        Selection::Raced | Selection::NotService => Lookup::Raced,
+    }
+}
+
+/// The backend sees the client's address if its replies pass this node anyway. A pod's connection
+/// to itself gets the node's address.
+#[global]
+fn prepare_connection(skb: Skb, cx: &mut Context) {
+    track::prepare(skb, cx, CtKind::SERVICE.0, false);
+    let (entry, backend, flags) = (&mut cx.conn.entry, &cx.picked.backend, cx.picked.frontend.flags);
+    (entry.to.dst, entry.to.dst_port, entry.service) = (backend.addr, backend.port, backend.service);
+    cx.new.backend = cx.picked.row;
+    classify::destination(cx, true);
+    let addr = &cx.picked.backend.addr;
+    let sees_client = if cx.is_inbound() { cx.is_to_pod() || is_of_stack(addr) } else { *addr != cx.ip.src };
+    if !sees_client && cx.is_inbound() && flags & SVC_DSR != 0 && route::can_route_unchanged(skb, cx) {
+        (cx.conn.entry.kind, cx.conn.entry.flags) = (CtKind::DSR, CT_ONE_WAY);
+        return;
+    }
+    if flags & SVC_LEAST_CONNECTIONS != 0 && cx.ip.proto == PROTO_TCP {
+        cx.new.status.flags |= CT_COUNTED;
+    }
+    if !sees_client {
+        choose_source(skb, cx);
+    }
+}
+
+/// A backend outside the cluster sees the address of the interface that leads to it, as from the
+/// node's own sockets.
+#[inline(always)]
+fn choose_source(skb: Skb, cx: &mut Context) {
+    let (Some(config), backend) = (config(), &cx.picked.backend.addr) else { return };
+    let is_external = cx.is_inbound()
+        && remote_flags(backend) & (REMOTE_PODS | REMOTE_NODE) == 0
+        && cx.route.ask(skb.ifindex(), &backend.any(), backend, ANY_LEN).find(skb, backend, 0)
+        && find_link(cx.route.fib.ifindex, &mut cx.link);
+    if !is_external {
+        (cx.link.v4, cx.link.v6) = (config.node_v4, config.node_v6);
+    }
+    (cx.conn.entry.to.src, cx.conn.entry.flags) = (cx.link.addr(cx.ip.v4), CT_SNAT);
+}

@@ -1,0 +1,131 @@
+//! Fragments. Only the first one of a datagram has the ports, so they are stored for the others.
+//!
+//! Fragments that arrive before the first are held in a map. A program cannot create a packet, so
+//! the first fragment sends a marked clone of itself to the interface's ingress. The clone sends
+//! another one if more fragments are held, is overwritten with a held fragment, and goes on as
+//! that.
+
+use aya_ebpf::bindings::{BPF_F_INGRESS, BPF_NOEXIST};
+use aya_ebpf::btf_maps::{LruHashMap, PerCpuArray};
+use aya_ebpf::macros::btf_map;
+use skep_abi::{FragmentKey, FragmentPorts, Metric};
+use skep_global::global;
+use skep_logic::{ETH_LEN, IpHeader, Malformed, Packet as _, Part, Transport};
+
+use crate::context::Context;
+use crate::kernel::coarse_ns;
+use crate::kernel::skb::{Skb, bounded, mark};
+use crate::maps::{FRAGMENTS, SealedMap as _};
+use crate::step::{Step, Stop, drop_if};
+
+/// Fragments that a node holds. A further one evicts the oldest.
+const HELD_MAX: usize = 256;
+/// Fragments that are held of one datagram. At IPv6's minimum MTU, the largest one has 54.
+const HELD_PER_DATAGRAM_MAX: u32 = 64;
+/// Bytes of the largest fragment that is held: that of a jumbo frame.
+pub const HELD_LEN_MAX: usize = 9_216;
+/// How long a fragment is held, as by the kernel's `ipfrag_time`.
+const HELD_NS: u64 = 30_000_000_000;
+
+/// The fragment's number in [`mark::RELEASE`].
+const NUMBER: u32 = 0xff;
+
+#[repr(C)]
+pub struct HeldKey {
+    datagram: FragmentKey,
+    /// Position in the order of arrival.
+    number: u32,
+}
+
+#[repr(C)]
+pub struct HeldFragment {
+    arrived_ns: u64,
+    len: u32,
+    /// The packet, from its IP header on.
+    pub bytes: [u8; HELD_LEN_MAX],
+}
+
+/// Not pinned: fragments wait only briefly, so a new program starts without them.
+#[btf_map]
+static HELD_FRAGMENTS: LruHashMap<HeldKey, HeldFragment, HELD_MAX> = LruHashMap::new();
+/// Scratch space for a fragment, which does not fit on the stack.
+#[btf_map]
+pub static FRAGMENT_COPY: PerCpuArray<HeldFragment, 1> = PerCpuArray::new();
+
+/// Whether the packet is a clone that releases a fragment.
+#[inline(always)]
+pub fn is_release(skb: Skb) -> bool {
+    skb.mark() & !NUMBER == mark::RELEASE
+}
+
+/// Stores the ports of a first fragment, or gives them to a later one.
+#[global]
+pub fn share_ports(skb: Skb, cx: &mut Context) {
+    let (flow, mut ports) = (&mut cx.flow, FragmentPorts::default());
+    let tuple = &mut flow.tuple;
+    if cx.ip.part == Part::First {
+        let has_ports = (flow.transport == Transport::Ports).into();
+        ports = FragmentPorts { src: tuple.src_port, dst: tuple.dst_port, proto: tuple.proto.into(), has_ports };
+        let _ = FRAGMENTS.write(datagram(&cx.ip), ports, 0);
+        if cx.is_inbound() {
+            request_release(skb, &cx.ip, 0);
+        }
+    } else if FRAGMENTS.read(datagram(&cx.ip), &mut ports) {
+        (tuple.src_port, tuple.dst_port, tuple.proto) = (ports.src, ports.dst, ports.proto as u8);
+        flow.transport = if ports.has_ports == 0 { Transport::Portless } else { Transport::Ports };
+    }
+}
+
+/// Stores the packet under the first free number.
+#[global]
+pub fn hold_fragment(skb: Skb, cx: &mut Context) -> Step {
+    let mut key = HeldKey { datagram: datagram(&cx.ip), number: 0 };
+    // The counter must stay in a register: Linux 6.12 loses track of a `u32` within the key.
+    let free = (0..HELD_PER_DATAGRAM_MAX).find(|number| {
+        key.number = *number;
+        HELD_FRAGMENTS.get_ptr(&key).is_none()
+    });
+    // SAFETY: the row belongs to this CPU, and no other program runs on it meanwhile.
+    let copy = unsafe { &mut *free.and(FRAGMENT_COPY.get_ptr_mut(0)).ok_or(Metric::DropFragment)? };
+    (copy.arrived_ns, copy.len) = (coarse_ns(), skb.len().wrapping_sub(ETH_LEN as u32));
+    let is_held = bounded::<HELD_LEN_MAX>(copy.len).is_ok_and(|len| skb.read(ETH_LEN, &mut copy.bytes[..len]))
+        && HELD_FRAGMENTS.insert(&key, &*copy, BPF_NOEXIST.into()).is_ok();
+    drop_if(!is_held, Metric::DropFragment)?;
+    cx.count(skb, Metric::FragmentHeld);
+    Err(Stop::CONSUMED)
+}
+
+/// Overwrites a clone with its held fragment. The packet must then be parsed again.
+#[global]
+pub fn release_fragment(skb: Skb, ip: &IpHeader) -> Step {
+    let key = HeldKey { datagram: datagram(ip), number: skb.mark() & NUMBER };
+    request_release(skb, ip, key.number + 1);
+    skb.set_mark(0);
+    // SAFETY: the element may be evicted and reused while it is read. Its removal fails then, and
+    // the packet is dropped.
+    let held = unsafe { HELD_FRAGMENTS.get(&key) }.ok_or(Stop::CONSUMED)?;
+    let is_expired = coarse_ns().saturating_sub(held.arrived_ns) > HELD_NS;
+    let write = || -> Result<(), Malformed> {
+        skb.resize(ETH_LEN as u32 + held.len)?;
+        skb.store(ETH_LEN, &held.bytes[..bounded::<HELD_LEN_MAX>(held.len)?], true)
+    };
+    let is_written = write().is_ok();
+    drop_if(HELD_FRAGMENTS.remove(&key).is_err() || is_expired || !is_written, Metric::DropFragment)
+}
+
+/// Sends a clone that releases a fragment, if that is held.
+#[global]
+fn request_release(skb: Skb, ip: &IpHeader, number: u32) {
+    if HELD_FRAGMENTS.get_ptr(HeldKey { datagram: datagram(ip), number }).is_some() {
+        let own = skb.mark();
+        skb.set_mark(mark::RELEASE | number);
+        // Without memory for a clone, the datagram is lost.
+        let _ = skb.ctx().clone_redirect(skb.ifindex(), BPF_F_INGRESS.into());
+        skb.set_mark(own);
+    }
+}
+
+#[inline(always)]
+const fn datagram(ip: &IpHeader) -> FragmentKey {
+    FragmentKey { src: ip.src, dst: ip.dst, id: ip.id }
+}

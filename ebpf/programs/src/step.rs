@@ -1,0 +1,60 @@
+//! The result of a stage.
+
+use core::num::NonZeroU32;
+
+use skep_abi::Metric;
+use skep_logic::Malformed;
+
+/// `Ok` goes on to the next stage. After the last one, it is like [`Stop::PASS`].
+pub type Step = Result<(), Stop>;
+
+/// Why no further stage runs: one of the constants, or a drop reason.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Stop(NonZeroU32);
+
+impl Stop {
+    /// The packet goes on to the host stack, or out of its interface.
+    pub const PASS: Self = Self(NonZeroU32::new(256).unwrap());
+    /// It goes to the target of the last redirect helper.
+    pub const REDIRECT: Self = Self(NonZeroU32::new(257).unwrap());
+    /// It is discarded, and has been counted.
+    pub const CONSUMED: Self = Self(NonZeroU32::new(258).unwrap());
+
+    /// The number of the drop reason.
+    #[inline(always)]
+    pub const fn reason(self) -> u32 {
+        self.0.get()
+    }
+}
+
+impl From<Metric> for Stop {
+    #[inline(always)]
+    fn from(reason: Metric) -> Self {
+        NonZeroU32::new(reason as u32).map_or(Self::CONSUMED, Self)
+    }
+}
+
+impl From<Malformed> for Stop {
+    #[inline(always)]
+    fn from(Malformed: Malformed) -> Self {
+        Metric::DropMalformed.into()
+    }
+}
+
+/// Drops the packet for a reason, if a condition holds.
+#[inline(always)]
+pub fn drop_if(condition: bool, reason: Metric) -> Step {
+    if condition { Err(reason.into()) } else { Ok(()) }
+}
+
+/// A step as the result of a global function.
+#[inline(always)]
+pub fn encode(step: Step) -> u32 {
+    step.err().map_or(0, Stop::reason)
+}
+
+/// The inverse of [`encode`].
+#[inline(always)]
+pub fn decode(code: u32) -> Step {
+    NonZeroU32::new(code).map_or(Ok(()), |code| Err(Stop(code)))
+}

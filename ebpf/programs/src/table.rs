@@ -1,0 +1,7 @@
+//! The tables that programs consult.
+
+pub mod address;
+pub mod backend;
+pub mod conntrack;
+pub mod policy;
+pub mod service;

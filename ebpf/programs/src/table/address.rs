@@ -1,0 +1,70 @@
+//! Lookups by address and by interface.
+
+use aya_ebpf::btf_maps::lpm_trie::Key;
+use skep_abi::{CONFIG_EGRESS, Egress, Endpoint, Ip, Link, NODE_OWN, REMOTE_PODS, Remote};
+use skep_global::global;
+
+use crate::maps::{EGRESS, ENDPOINTS, IPCACHE, LINKS, NODE_ADDRS, SealedMap as _, is_on};
+
+/// Finds the local pod that has an address. Without one, `pod` has no interface and no flags.
+#[global]
+pub fn find_endpoint(addr: &Ip, pod: &mut Endpoint) -> bool {
+    let is_found = ENDPOINTS.read(*addr, pod);
+    if !is_found {
+        clear_endpoint(pod);
+    }
+    is_found
+}
+
+/// Makes `pod` stand for an end that is no local pod.
+#[inline(always)]
+pub const fn clear_endpoint(pod: &mut Endpoint) {
+    (pod.ifindex, pod.flags, pod.netns) = (0, 0, 0);
+}
+
+/// Whether an address is the node's own.
+#[global]
+pub fn is_node(addr: &Ip) -> bool {
+    let mut kind = 0;
+    NODE_ADDRS.read(*addr, &mut kind) && kind == NODE_OWN
+}
+
+/// Whether the host stack delivers to an address: its own, or that of a pod of another CNI.
+#[global]
+pub fn is_of_stack(addr: &Ip) -> bool {
+    NODE_ADDRS.contains(*addr)
+}
+
+/// The cluster's prefix that an address is in; `None` if it is outside the cluster. Unlike a hash
+/// map, a trie keeps a replaced node until the programs that may read it have ended.
+#[inline(always)]
+pub fn remote(addr: &Ip) -> Option<&'static Remote> {
+    IPCACHE.get(&Key::new(128, *addr))
+}
+
+/// Flag of [`remote_flags`]: the address has a prefix.
+pub const IN_CLUSTER: u32 = 1 << 16;
+
+/// The `REMOTE_*` flags of an address, and [`IN_CLUSTER`].
+#[global]
+pub fn remote_flags(addr: &Ip) -> u32 {
+    remote(addr).map_or(0, |remote| remote.flags | IN_CLUSTER)
+}
+
+/// Whether it is the address of a pod, on any node.
+#[inline(always)]
+pub fn is_pods(addr: &Ip) -> bool {
+    remote_flags(addr) & REMOTE_PODS != 0
+}
+
+/// Finds the node's addresses on an external interface.
+#[global]
+pub fn find_link(ifindex: u32, link: &mut Link) -> bool {
+    LINKS.read(ifindex, link)
+}
+
+/// Finds the gateway of a pod, or an egress address that this node has.
+#[global]
+pub fn find_egress(addr: &Ip, egress: &mut Egress) -> bool {
+    is_on(CONFIG_EGRESS) && EGRESS.read(*addr, egress)
+}

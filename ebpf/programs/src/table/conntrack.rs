@@ -1,0 +1,412 @@
+//! The connection table (ADR 327).
+//!
+//! A CPU that changes a row's state to [`CtState::BUSY`] owns the row. Only the owner adds or
+//! deletes the row's keys in `CT_INDEX`, and no key is ever replaced. Nothing waits for an owner.
+
+use aya_ebpf::bindings::BPF_NOEXIST;
+use skep_abi::{
+    BackendKey, CT_CHARGED, CT_COUNTED, CT_COUNTERS, CT_REPLY, CT_TICK_BITS, CtEntry, CtKind, CtRow, CtState, CtStatus,
+    Ip, Metric, PROTO_TCP, Tuple, ZONE_NODE,
+};
+use skep_global::global;
+use skep_logic::{Flow, advance, exhausted_owner, is_closed, is_tentative, note_ack, ticks_left, verdict_stamp};
+
+use crate::kernel::{atomic_add, coarse_ns, compare_and_swap, random};
+use crate::maps::{CONNTRACK, CT_COUNTS, CT_INDEX, POLICY_STATE, SealedMap as _, config, count};
+use crate::table::backend::count_connection;
+
+/// Rows that a new connection tries. With 95 % of them established, one in 500,000 finds none.
+const PROBES_MAX: u32 = 256;
+/// From this probe on, any connection that is not established makes room.
+const PROBES_POLITE: u32 = 128;
+/// Probes after which an owner whose share is still used up gives up.
+const PROBES_EXHAUSTED: u32 = 32;
+const EEXIST: i32 = -17;
+
+/// A connection, as a packet of one direction has found it.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct Connection {
+    /// Its kind is [`CtKind::NONE`] if there is no connection.
+    pub entry: CtEntry,
+    pub status: CtStatus,
+}
+
+/// Result of taking a row, or of adding a key.
+#[repr(u32)]
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Added {
+    Taken,
+    Yes,
+    NoRoom,
+}
+
+/// A row of `CONNTRACK`, which all CPUs share.
+#[derive(Clone, Copy)]
+struct Row(*mut CtRow);
+
+impl Row {
+    #[inline(always)]
+    fn at(number: u32) -> Option<Self> {
+        CONNTRACK.get_ptr_mut(number).map(Self)
+    }
+
+    #[inline(always)]
+    fn status(self) -> CtStatus {
+        // SAFETY: the status is the row's first word.
+        CtStatus::from_bits(unsafe { self.0.cast::<u64>().read_volatile() })
+    }
+
+    #[inline(always)]
+    fn swap(self, old: CtStatus, new: CtStatus) -> bool {
+        // SAFETY: as above.
+        unsafe { compare_and_swap(self.0.cast(), old.to_bits(), new.to_bits()) }
+    }
+
+    /// Accesses the other fields.
+    #[inline(always)]
+    fn with<T>(self, access: impl FnOnce(&mut CtRow) -> T) -> T {
+        // SAFETY: the pointer is valid for the row. The tuple and the owners change only while it
+        // is busy; each other field is a hint of one word.
+        access(unsafe { &mut *self.0 })
+    }
+}
+
+impl Connection {
+    #[inline(always)]
+    pub const fn clear(&mut self) {
+        (self.entry.kind, self.entry.flags) = (CtKind::NONE, 0);
+    }
+
+    #[inline(always)]
+    pub fn is(&self, kind: CtKind) -> bool {
+        self.entry.kind == kind
+    }
+
+    #[inline(always)]
+    pub const fn is_translated(&self) -> bool {
+        self.entry.kind.0 >= CtKind::SERVICE.0
+    }
+
+    #[inline(always)]
+    pub const fn is_reply(&self) -> bool {
+        self.entry.flags & CT_REPLY != 0
+    }
+
+    /// The backend of a Service's connection, which a packet with the tuple `key` has found.
+    #[inline(always)]
+    pub const fn backend(&self, key: &Tuple) -> BackendKey {
+        let to = &self.entry.to;
+        let (addr, port) = if self.is_reply() { (&key.src, key.src_port) } else { (&to.dst, to.dst_port) };
+        BackendKey::new(self.entry.service, *addr, port)
+    }
+
+    /// Accesses [`CtRow::backend`] or [`CtRow::verdict`].
+    #[inline(always)]
+    pub fn with_row<T: Default>(&self, access: impl FnOnce(&mut CtRow) -> T) -> T {
+        Row::at(self.entry.row).map(|row| row.with(access)).unwrap_or_default()
+    }
+
+    /// [`CtRow::verdict`] without its stamp, if that is of this generation. Otherwise, other high
+    /// bits are set.
+    #[inline(always)]
+    pub fn verdict(&self, generation: u32) -> u32 {
+        self.with_row(|row| row.verdict) ^ verdict_stamp(generation, self.entry.serial)
+    }
+
+    /// Removes the connection, unless it has changed since it was found.
+    #[inline(always)]
+    pub fn release(&mut self) {
+        release_row(self.entry.row, self.status.to_bits());
+        self.clear();
+    }
+}
+
+/// The current tick.
+#[inline(always)]
+pub fn now() -> u32 {
+    (coarse_ns() >> CT_TICK_BITS) as u32
+}
+
+/// The policy's generation. Read it before the tables that a verdict comes from.
+#[inline(always)]
+pub fn generation() -> u32 {
+    POLICY_STATE.get(0).map_or(0, |state| state.generation)
+}
+
+/// The counter of a tuple's two addresses, in either order.
+#[inline(always)]
+fn pair(tuple: &Tuple) -> Option<*mut i32> {
+    let both = tuple.src.words()[3].wrapping_add(tuple.dst.words()[3]) ^ u32::from(tuple.proto == PROTO_TCP);
+    let index = (u64::from(both).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 51) as usize % CT_COUNTERS;
+    // SAFETY: the pointer is valid for the row.
+    CT_COUNTS.get_ptr_mut(0).map(|counts| unsafe { &raw mut (*counts).pairs[index] })
+}
+
+/// Whether the replies of any connection may have the addresses of this tuple, in either order.
+#[inline(always)]
+pub fn may_be_tracked(tuple: &Tuple) -> bool {
+    // SAFETY: the pointer is valid for the counter.
+    pair(tuple).is_some_and(|counter| unsafe { counter.read_volatile() } != 0)
+}
+
+/// Finds the connection of a tuple. One that has expired is removed instead.
+#[global]
+pub fn find_connection(key: &Tuple, found: &mut Connection, now: u32) -> bool {
+    if read_entry(key, &mut found.entry)
+        && let (Some(row), Some(config)) = (Row::at(found.entry.row), config())
+        && let status = row.status()
+        && status.serial == found.entry.serial
+    {
+        found.status = status;
+        if ticks_left(status, &config.ct_timeouts, now) >= 0 {
+            return true;
+        }
+        found.release();
+    }
+    found.clear();
+    false
+}
+
+/// Updates a connection for its packet. Most packets write nothing.
+#[global]
+pub fn update_connection(conn: &mut Connection, flow: &Flow, now: u32) {
+    const ATTEMPTS: u32 = 3;
+    for _ in 0..ATTEMPTS {
+        if try_update(conn, flow, now) {
+            return;
+        }
+    }
+}
+
+/// `false` if another CPU has changed the status meanwhile.
+#[global]
+fn try_update(conn: &mut Connection, flow: &Flow, now: u32) -> bool {
+    let Some(row) = Row::at(conn.entry.row) else { return true };
+    let old = row.status();
+    if old.serial != conn.entry.serial || old.state.0 <= CtState::DELETED.0 {
+        return true;
+    }
+    let Some(peer_ack) = row.with(|row| note_ack(&mut row.acks, old.state, flow, conn.is_reply())) else { return true };
+    let owners = row.with(|row| row.owners);
+    let new = advance(old, flow, conn.entry.flags, peer_ack, now);
+    if new.to_bits() != old.to_bits() && !row.swap(old, new) {
+        return false;
+    }
+    conn.status = new;
+    let ended = old.flags & !new.flags;
+    if ended & CT_CHARGED != 0 {
+        charge(owners[0].into(), owners[1].into(), -1);
+    }
+    if ended & CT_COUNTED != 0 {
+        count_connection(&conn.backend(&flow.tuple), -1);
+    }
+    true
+}
+
+/// Makes an established connection tentative, because its packet is dropped. Its ends will give up
+/// without a FIN, unless their packets pass again.
+#[global]
+pub fn demote_connection(conn: &Connection) {
+    if !conn.is(CtKind::NONE)
+        && conn.status.state == CtState::ESTABLISHED
+        && let Some(row) = Row::at(conn.entry.row)
+    {
+        row.swap(conn.status, CtStatus { state: CtState::UNACKNOWLEDGED, ..conn.status });
+    }
+}
+
+/// Takes a row for a new connection, and fills it from `new`, whose verdict has no stamp yet.
+/// [`commit`] or [`abandon`] must follow. `cursor` is where this CPU goes on searching.
+#[global]
+pub fn claim(new: &CtRow, conn: &mut Connection, cursor: &mut u32, generation: u32) -> bool {
+    let mut probes = (0..PROBES_MAX).map(|probe| probe_row(new, conn, cursor, generation, probe));
+    probes.find(|added| *added != Added::Taken) == Some(Added::Yes)
+}
+
+#[global]
+fn probe_row(new: &CtRow, conn: &mut Connection, cursor: &mut u32, generation: u32, probe: u32) -> Added {
+    // Free rows lie in long runs, and so do rows in use.
+    let next = if probe == 0 { cursor.wrapping_add(1) } else { random() };
+    *cursor = config().and_then(|config| next.checked_rem(config.ct_rows)).unwrap_or(0);
+    match make_room(*cursor, new, probe) {
+        true if take_row(*cursor, new, conn, generation) => Added::Yes,
+        false if probe >= PROBES_EXHAUSTED => Added::NoRoom,
+        _ => Added::Taken,
+    }
+}
+
+/// Removes the connection in a row if it has to yield to `new`: first expired and closed ones, then
+/// tentative ones. Returns whether the owners of `new` are within their shares.
+#[global]
+fn make_room(number: u32, new: &CtRow, probe: u32) -> bool {
+    let (Some(row), Some(counts), Some(config)) = (Row::at(number), CT_COUNTS.get(0), config()) else { return false };
+    let owned = new.owners.map(|owner| counts.owners[usize::from(owner) % CT_COUNTERS]);
+    let (status, exhausted) = (row.status(), exhausted_owner(owned, counts.charged, config.ct_rows));
+    if status.state != CtState::FREE && !collect_row(number, new.status.seen) && is_tentative(status.state) {
+        let yields = match exhausted {
+            Some(0) => row.with(|row| row.owners[0]) == new.owners[0],
+            Some(_) => row.with(|row| row.owners[1]) == new.owners[1],
+            None => probe >= PROBES_POLITE,
+        };
+        if yields && release_row(number, status.to_bits()) {
+            count(Metric::CtEvicted);
+        }
+    }
+    exhausted.is_none()
+}
+
+#[global]
+fn take_row(number: u32, new: &CtRow, conn: &mut Connection, generation: u32) -> bool {
+    let Some(row) = Row::at(number) else { return false };
+    let free = row.status();
+    conn.status = CtStatus { serial: free.serial, state: CtState::BUSY, ..new.status };
+    if free.state != CtState::FREE || !row.swap(free, conn.status) {
+        return false;
+    }
+    (conn.entry.row, conn.entry.serial) = (number, free.serial);
+    let verdict = new.verdict ^ verdict_stamp(generation, free.serial);
+    row.with(|row| {
+        row.original.set(&new.original);
+        (row.verdict, row.backend, row.acks, row.owners) = (verdict, new.backend, new.acks, new.owners);
+    });
+    account(&conn.entry, new.status.flags.into(), 1);
+    true
+}
+
+/// Adds the key for replies, which reserves the source port of `conn`.
+#[global]
+pub fn reserve(original: &Tuple, conn: &Connection) -> Added {
+    let reply = CtEntry { to: original.reversed(), flags: conn.entry.flags | CT_REPLY, ..conn.entry };
+    added(CT_INDEX.write(conn.entry.to.reversed(), reply, BPF_NOEXIST))
+}
+
+/// Completes a connection whose port is reserved. On failure, it is abandoned.
+#[inline(always)]
+pub fn commit(new: &CtRow, conn: &mut Connection) -> Added {
+    let result = add_original(&new.original, conn);
+    if result != Added::Yes {
+        delete_reply(&conn.entry);
+        abandon(conn);
+    } else if let Some(row) = Row::at(conn.entry.row) {
+        conn.status.state = new.status.state;
+        row.swap(row.status(), conn.status);
+    }
+    result
+}
+
+/// Frees a row that was claimed, and has no key.
+#[inline(always)]
+pub fn abandon(conn: &mut Connection) {
+    free_row(&conn.entry);
+    conn.clear();
+}
+
+#[global]
+fn add_original(original: &Tuple, conn: &Connection) -> Added {
+    added(CT_INDEX.write(*original, conn.entry, BPF_NOEXIST))
+}
+
+#[inline(always)]
+fn added(result: Result<(), i32>) -> Added {
+    match result {
+        Ok(()) => Added::Yes,
+        Err(EEXIST) => Added::Taken,
+        Err(_) => Added::NoRoom,
+    }
+}
+
+/// Removes the connection in a row if it has expired, if it is closed and the table is half full,
+/// or if it belongs to a host firewall that is off.
+#[inline(always)]
+pub fn collect_row(number: u32, now: u32) -> bool {
+    let (Some(row), Some(counts), Some(config)) = (Row::at(number), CT_COUNTS.get(0), config()) else { return false };
+    let status = row.status();
+    let is_garbage = status.state != CtState::FREE
+        && (ticks_left(status, &config.ct_timeouts, now) < 0
+            || (is_closed(status.state) && counts.used as u32 > config.ct_rows / 2)
+            || (config.node_policy() == 0 && row.with(|row| row.original.zone) == ZONE_NODE));
+    is_garbage && release_row(number, status.to_bits())
+}
+
+/// Removes the connection in a row if it has an address, before or after translation. `false` if
+/// the connection has changed meanwhile.
+#[global]
+pub fn release_by_address(number: u32, addr: &Ip) -> bool {
+    let Some(row) = Row::at(number) else { return true };
+    let (status, mut entry) = (row.status(), CtEntry::default());
+    let has_address = |row: &mut CtRow| {
+        let original = &row.original;
+        original.src == *addr || original.dst == *addr || (read_entry(original, &mut entry) && entry.to.dst == *addr)
+    };
+    status.state == CtState::FREE || !row.with(has_address) || release_row(number, status.to_bits())
+}
+
+/// Removes the connection in a row, if that still has this status.
+#[global]
+fn release_row(number: u32, status: u64) -> bool {
+    let (Some(row), status) = (Row::at(number), CtStatus::from_bits(status)) else { return false };
+    let busy = CtStatus { serial: status.serial.wrapping_add(1), state: CtState::BUSY, ..status };
+    if status.state.0 <= CtState::BUSY.0 || !row.swap(status, busy) {
+        return false;
+    }
+    let original = row.with(|row| &raw const row.original);
+    // SAFETY: this CPU owns the row, so nothing else changes the tuple, or deletes its element.
+    let (original, entry) = unsafe { (&*original, CT_INDEX.get(&*original)) };
+    // Only `bpftool` can have deleted the key. The row is then lost, but harms nothing.
+    let Some(entry) = entry.map(|entry| entry.value).filter(|entry| entry.row == number) else { return false };
+    let _ = CT_INDEX.remove(original);
+    delete_reply(&entry);
+    free_row(&entry);
+    true
+}
+
+#[global]
+fn read_entry(key: &Tuple, entry: &mut CtEntry) -> bool {
+    CT_INDEX.read(*key, entry)
+}
+
+#[global]
+fn delete_reply(entry: &CtEntry) {
+    if entry.kind != CtKind::DSR {
+        let _ = CT_INDEX.remove(entry.to.reversed());
+    }
+}
+
+#[inline(always)]
+fn free_row(entry: &CtEntry) {
+    let Some(row) = Row::at(entry.row) else { return };
+    let busy = row.status();
+    account(entry, busy.flags.into(), -1);
+    row.swap(busy, CtStatus { serial: busy.serial.wrapping_add(1), ..CtStatus::default() });
+}
+
+/// Adds a connection to all counters, or subtracts it. `flags` are those of its status.
+#[global]
+fn account(entry: &CtEntry, flags: u32, change: i32) {
+    let (Some(row), Some(counts), Some(pair)) = (Row::at(entry.row), CT_COUNTS.get_ptr_mut(0), pair(&entry.to)) else {
+        return;
+    };
+    // SAFETY: both pointers are valid.
+    unsafe {
+        atomic_add(&raw mut (*counts).used, change);
+        atomic_add(pair, change);
+    }
+    if flags as u8 & CT_CHARGED != 0 {
+        row.with(|row| charge(row.owners[0].into(), row.owners[1].into(), change));
+    }
+    if flags as u8 & CT_COUNTED != 0 {
+        count_connection(&BackendKey::new(entry.service, entry.to.dst, entry.to.dst_port), change);
+    }
+}
+
+#[inline(always)]
+fn charge(group: usize, member: usize, change: i32) {
+    let Some(counts) = CT_COUNTS.get_ptr_mut(0) else { return };
+    // SAFETY: the pointer is valid for the row.
+    unsafe {
+        atomic_add(&raw mut (*counts).charged, change);
+        atomic_add(&raw mut (*counts).owners[group % CT_COUNTERS], change);
+        atomic_add(&raw mut (*counts).owners[member % CT_COUNTERS], change);
+    }
+}

@@ -1,0 +1,205 @@
+//! Reads the connection table, and deletes from it (ADR 327).
+//!
+//! User space only changes a row's status. Programs add and remove connections, so a daemon that is
+//! killed leaves nothing half done.
+
+use std::collections::HashSet;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd as _;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+
+use aya::Pod;
+use skep_abi::{
+    CONNTRACK, CT_ALLOWED, CT_COUNTS, CT_DENIED, CT_ENDED, CT_REPLY, CT_SWEEP_ROWS, CT_TICK_BITS, CtCounts, CtEntry,
+    CtRow, CtState, CtStatus, CtSweep, Ip, NAME_SERVICE, PROTO_TCP, Tuple, ZONE_NODE,
+};
+use skep_logic::{ETH_LEN, ticks_left};
+
+use crate::clock::{now_ns, ticks};
+use crate::error::Context as _;
+use crate::load::Programs;
+use crate::mapped::MappedRows;
+use crate::{Datapath, Error, Inspector, RemovedBackend, sys};
+
+/// A tracked connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConnectionRow {
+    /// IANA protocol number.
+    pub proto: u8,
+    /// Client and server, as the client addresses them.
+    pub before: [SocketAddr; 2],
+    /// The same after translation.
+    pub after: [SocketAddr; 2],
+    /// Why it is tracked: a [`skep_abi::CtKind::name`], or `node-policy`.
+    pub kind: &'static str,
+    /// The service's name; empty if it has none.
+    pub service: String,
+    /// A [`CtState::name`], or `ended` if its backend was removed.
+    pub state: &'static str,
+    /// `allowed` or `denied`; empty if no policy has decided.
+    pub verdict: &'static str,
+    /// Seconds until it expires, if no packet comes.
+    pub expires_s: u32,
+    entry: CtEntry,
+}
+
+/// How full the connection table is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConnectionCounts {
+    /// Connections that are not closed.
+    pub open: u32,
+    /// Rows in use. Those of closed connections are reused when needed.
+    pub used: u32,
+    /// All rows.
+    pub rows: u32,
+}
+
+impl ConnectionRow {
+    /// Whether `target` is the address or `ADDRESS:PORT` of an end, or the Service with or without
+    /// its port.
+    pub fn matches(&self, target: &str) -> bool {
+        let mut ends = self.before.iter().chain(&self.after);
+        match (target.parse::<IpAddr>(), target.parse::<SocketAddr>()) {
+            (Ok(address), _) => ends.any(|end| end.ip() == address),
+            (_, Ok(wanted)) => ends.any(|end| *end == wanted),
+            _ => self
+                .service
+                .strip_prefix(target)
+                .is_some_and(|rest| !target.is_empty() && (rest.is_empty() || rest.starts_with([':', ' ']))),
+        }
+    }
+}
+
+impl Inspector {
+    /// The tracked connections, sorted by destination.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn connections(&self) -> Result<Vec<ConnectionRow>, Error> {
+        let names = self.names(NAME_SERVICE)?;
+        let ends = |it: &Tuple| {
+            [(it.src, it.src_port), (it.dst, it.dst_port)].map(|(ip, port)| SocketAddr::new(ip.into(), port.get()))
+        };
+        let mut rows = Vec::new();
+        self.visit_connections(|row, entry, left| {
+            rows.push(ConnectionRow {
+                proto: row.original.proto,
+                before: ends(&row.original),
+                after: ends(&entry.to),
+                kind: if row.original.zone == ZONE_NODE { "node-policy" } else { entry.kind.name() },
+                service: match entry.service {
+                    0 => String::new(),
+                    id => names.get(&id).cloned().unwrap_or_else(|| format!("id {id}")),
+                },
+                state: if row.status.flags & CT_ENDED == 0 { row.status.state.name() } else { "ended" },
+                verdict: match row.verdict & (CT_ALLOWED | CT_DENIED) {
+                    CT_ALLOWED => "allowed",
+                    CT_DENIED => "denied",
+                    _ => "",
+                },
+                expires_s: ((u64::from(left) << CT_TICK_BITS) / 1_000_000_000) as u32,
+                entry: *entry,
+            });
+        })?;
+        rows.sort_unstable_by_key(|row| (row.before[1], row.before[0]));
+        Ok(rows)
+    }
+
+    /// The table's counters. They include expired connections that were not removed yet.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn connection_counts(&self) -> Result<ConnectionCounts, Error> {
+        let both = MappedRows::<CtCounts>::open(&self.pins, &CT_COUNTS, false)?.get(0).map(|it| [it.charged, it.used]);
+        let [open, used] = both.unwrap_or_default().map(|count| count.max(0).cast_unsigned());
+        Ok(ConnectionCounts { open, used, rows: self.config()?.ct_rows })
+    }
+
+    /// Deletes connections, and returns how many still existed. It needs no daemon.
+    ///
+    /// # Errors
+    /// The table cannot be written.
+    pub fn delete_connections(&self, connections: &[ConnectionRow]) -> Result<usize, Error> {
+        self.change(connections.iter().map(|one| one.entry), |status| CtStatus { state: CtState::DELETED, ..status })
+    }
+
+    /// Ends TCP connections to removed backends, for clients whose sockets the hooks do not see.
+    /// Their next packet gets a RST. UDP flows get another backend without this. Returns how many
+    /// were ended.
+    ///
+    /// # Errors
+    /// The table cannot be read or written.
+    pub fn end_stale_flows(&self, gone: &HashSet<RemovedBackend>) -> Result<usize, Error> {
+        if gone.iter().all(|one| one.proto != PROTO_TCP) {
+            return Ok(0);
+        }
+        let mut stale = Vec::new();
+        self.visit_connections(|_, entry @ CtEntry { to, service, .. }, _| {
+            let backend = RemovedBackend { service: *service, addr: to.dst, port: to.dst_port, proto: to.proto };
+            stale.extend((to.proto == PROTO_TCP && gone.contains(&backend)).then_some(*entry));
+        })?;
+        self.change(stale.into_iter(), |status| CtStatus { flags: status.flags | CT_ENDED, ..status })
+    }
+
+    /// Calls `visit` with each connection's row, the entry of its client, and its remaining ticks.
+    pub(crate) fn visit_connections(&self, mut visit: impl FnMut(&CtRow, &CtEntry, u32)) -> Result<(), Error> {
+        if self.connection_counts()?.used == 0 {
+            return Ok(());
+        }
+        let rows = MappedRows::<CtRow>::open(&self.pins, &CONNTRACK, false)?;
+        let (timeouts, now, mut cursor) = (self.config()?.ct_timeouts, ticks(now_ns()), None);
+        loop {
+            let (batch, is_last) = self.maps.ct_index.next_batch(&mut cursor)?;
+            for (_, entry) in batch.iter().filter(|(_, entry)| entry.flags & CT_REPLY == 0) {
+                if let Some(row) = rows.get(entry.row).filter(|row| is_of(row.status, entry))
+                    && let Ok(left) = ticks_left(row.status, &timeouts, now).try_into()
+                {
+                    visit(&row, entry, left);
+                }
+            }
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
+
+    fn change(&self, entries: impl Iterator<Item = CtEntry>, change: fn(CtStatus) -> CtStatus) -> Result<usize, Error> {
+        let rows = MappedRows::<CtRow>::open(&self.pins, &CONNTRACK, true)?;
+        let is_changed = |entry: &CtEntry| {
+            let next = |bits| {
+                Some(CtStatus::from_bits(bits)).filter(|old| is_of(*old, entry)).map(|old| change(old).to_bits())
+            };
+            entry.row < rows.len() && rows.word(entry.row, 0).fetch_update(SeqCst, SeqCst, next).is_ok()
+        };
+        Ok(entries.filter(is_changed).count())
+    }
+}
+
+impl Datapath {
+    /// Removes the connections that have expired, and those with `address` at one end. Programs
+    /// reuse expired rows anyway; this returns their memory, and keeps the counters exact.
+    ///
+    /// # Errors
+    /// The program cannot be run.
+    pub fn sweep_connections(&self, address: Option<IpAddr>) -> Result<(), Error> {
+        let (counts, programs) = (self.inspect().connection_counts()?, Arc::clone(&self.state().programs));
+        let rows = if counts.used == 0 { 0 } else { counts.rows };
+        let sweep = |first| run(&programs, "ct_sweep", &CtSweep { first, addr: address.map_or(Ip::NONE, Ip::from) });
+        (0..rows).step_by(CT_SWEEP_ROWS as usize).try_for_each(|first| sweep(first).map(drop))
+    }
+}
+
+/// Whether a row with this status has the connection of an entry.
+pub(crate) fn is_of(status: CtStatus, entry: &CtEntry) -> bool {
+    status.serial == entry.serial && status.state > CtState::DELETED
+}
+
+/// Runs a maintenance program, and returns its result.
+pub(crate) fn run<T: Pod>(programs: &Programs, name: &str, input: &T) -> Result<i32, Error> {
+    // SAFETY: plain old data has no padding.
+    let input = unsafe { std::slice::from_raw_parts(std::ptr::from_ref(input).cast(), size_of::<T>()) };
+    let mut packet = [&[0; ETH_LEN], input].concat();
+    let ran = sys::test_run(programs.get(name).as_fd(), &mut packet, &sys::RunContext::default(), 1);
+    Ok(ran.context(|| format!("run program {name}"))?.0)
+}

@@ -1,0 +1,51 @@
+//! Removes expired connections, and reports a full connection table.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use skep_bpf::{Datapath, Error, Metric};
+use skep_informer::{EventType, Recorder};
+use skep_supervisor::Tasks;
+use tokio_util::sync::CancellationToken;
+
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// Minimum interval between two reports.
+const QUIET: Duration = Duration::from_mins(1);
+const ADVICE: &str = "New connections were refused, because the connection table or their sender's share of it is full. \
+    Find the sender with `skep net flows --since 10m --verdict dropped`, or raise --conntrack-max.";
+
+pub(crate) fn start(datapath: &Arc<Datapath>, recorder: Recorder, node: &str, tasks: &mut Tasks) {
+    // As the kubelet does, so that `kubectl describe` finds the Event without a lookup of the UID.
+    let (name, datapath) = (Some(node.to_owned()), Arc::clone(datapath));
+    let node = ObjectReference { kind: Some("Node".to_owned()), uid: name.clone(), name, ..ObjectReference::default() };
+    tasks.spawn("conntrack", move |stop| run(Arc::clone(&datapath), recorder.clone(), node.clone(), stop));
+}
+
+async fn run(datapath: Arc<Datapath>, recorder: Recorder, node: ObjectReference, stop: CancellationToken) {
+    let (mut reported, mut reported_at) = (refusals(&datapath).unwrap_or(0), None::<Instant>);
+    while stop.run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL)).await.is_some() {
+        let datapath = Arc::clone(&datapath);
+        let sweep = move || datapath.sweep_connections(None).and_then(|()| refusals(&datapath));
+        match tokio::task::spawn_blocking(sweep).await {
+            Ok(Ok(refused)) if refused > reported && reported_at.is_none_or(|at| at.elapsed() > QUIET) => {
+                tracing::warn!(
+                    packets = refused - reported,
+                    "connection table or a share of it is full; refusing new connections"
+                );
+                recorder.event(EventType::Warning, node.clone(), "ConntrackFull", ADVICE);
+                (reported, reported_at) = (refused, Some(Instant::now()));
+            }
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => {
+                tracing::warn!(error = &error as &dyn std::error::Error, "failed to remove expired connections");
+            }
+            Err(_) => return,
+        }
+    }
+}
+
+fn refusals(datapath: &Datapath) -> Result<u64, Error> {
+    let counters = datapath.inspect().counters()?;
+    Ok(counters.iter().filter(|row| row.metric == Metric::DropTableFull).map(|row| row.packets).sum())
+}
