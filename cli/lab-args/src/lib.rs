@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use clap::{Parser, Subcommand, ValueEnum};
 
-pub use subject::{Path, Subject};
+pub use subject::{Family, Path, Subject};
 
 /// The environment variable in which `skep` passes its own path to the lab.
 pub const SKEP_BINARY: &str = "SKEP_BIN";
@@ -109,14 +109,14 @@ pub enum Detail {
 #[derive(clap::Args)]
 #[command(after_help = "\
 Examples:
-  skep bench dispatch --quick                                     three sizes, under 10 minutes
+  skep bench dispatch --quick --latency-only --subjects direct,skep,nftables
   skep bench dispatch --services 1,10000 --subjects skep,nftables
   skep bench dispatch --resume                                    continues after an interruption")]
 pub struct Dispatch {
-    /// Numbers of Services [default: 1,100,1000,10000,40000,100000; with --quick 1,1000,10000].
+    /// Numbers of Services [default: 10000].
     #[arg(long, value_delimiter = ',', value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub services: Vec<u32>,
-    /// Numbers of endpoints per Service [default: 1,4,25; with --quick 4].
+    /// Numbers of endpoints per Service [default: 4].
     #[arg(long, value_delimiter = ',', value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub endpoints: Vec<u32>,
     /// Implementations to compare [default: all that this machine can run].
@@ -125,14 +125,26 @@ pub struct Dispatch {
     /// Traffic paths to measure [default: all].
     #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,…")]
     pub paths: Vec<Path>,
+    /// IP families to measure, one after the other [default: both].
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,…")]
+    pub families: Vec<Family>,
+    /// TCP connections that each implementation keeps open during the measurements.
+    #[arg(long, default_value_t = 8_000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=14_000))]
+    pub flows: u32,
+    /// Endpoint changes per second during the measurements.
+    #[arg(long, default_value_t = 10, value_name = "N", value_parser = clap::value_parser!(u32).range(..=1_000))]
+    pub churn: u32,
+    /// Run only the loads that time connects and round trips.
+    #[arg(long)]
+    pub latency_only: bool,
     /// New connections per second in the open loop.
     #[arg(long, default_value_t = 1_000, value_name = "N", value_parser = clap::value_parser!(u32).range(10..=100_000))]
     pub rate: u32,
-    /// Use fewer sizes, metrics and rounds.
+    /// Use fewer metrics and rounds.
     #[arg(long)]
     pub quick: bool,
     /// Skip an implementation that takes more seconds than this to program all Services [default:
-    /// 600; with --quick 45].
+    /// 600; with --quick 90].
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub timeout: Option<u64>,
     /// Resume the interrupted run in the output directory. Pass the same arguments.

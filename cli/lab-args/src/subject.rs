@@ -45,6 +45,25 @@ pub enum Path {
     Outside,
 }
 
+/// An IP family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub enum Family {
+    /// IPv4.
+    Ipv4,
+    /// IPv6.
+    Ipv6,
+}
+
+impl Family {
+    /// The name in results and in the Kubernetes API.
+    pub fn name(self) -> &'static str {
+        match self {
+            Family::Ipv4 => "IPv4",
+            Family::Ipv6 => "IPv6",
+        }
+    }
+}
+
 impl Subject {
     /// The name in results and on the command line.
     pub fn name(self) -> &'static str {

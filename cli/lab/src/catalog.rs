@@ -4,18 +4,20 @@
 //! middle and last, because some subjects look Services up in order.
 
 use std::fmt;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 
 use k8s_openapi::api::core::v1::Service as ServiceObject;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::{Value, json};
 
-use crate::hosts::{FAR, NEAR};
+use crate::family::{Family, FamilyExt as _, family_of, low_bits};
 
 /// The port of each Service.
 pub(crate) const PORT: u16 = 80;
 /// The first port of a target's endpoints. All are at one address.
 pub(crate) const FIRST_PORT: u16 = 8_001;
+/// The port of the endpoint that accepts the open flows.
+pub(crate) const FLOWS_PORT: u16 = 8_000;
 /// The first cluster IP.
 const CLUSTER_IPS: u32 = u32::from_be_bytes([10, 96, 1, 0]);
 /// The first endpoint of a Service that is not a target.
@@ -24,12 +26,15 @@ const ENDPOINTS: u32 = u32::from_be_bytes([10, 128, 0, 0]);
 const MOVED: u32 = u32::from_be_bytes([1, 0, 0, 0]);
 /// The node port of the first target.
 const NODE_PORTS: u16 = 30_100;
+/// The node port of the first Service for open flows.
+const FLOWS_NODE_PORTS: u16 = 30_200;
 
-/// Number of Services, and of endpoints per Service.
+/// Number of Services, and of endpoints per Service, and their IP family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Size {
     pub(crate) services: usize,
     pub(crate) endpoints: usize,
+    pub(crate) family: Family,
 }
 
 impl Size {
@@ -41,7 +46,7 @@ impl Size {
 
 impl fmt::Display for Size {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{} Services × {} endpoints", self.services, self.endpoints)
+        write!(formatter, "{} {} Services × {} endpoints", self.services, self.family.name(), self.endpoints)
     }
 }
 
@@ -102,12 +107,12 @@ pub(crate) struct Target {
 pub(crate) struct Service {
     pub(crate) name: String,
     pub(crate) protocol: Protocol,
-    pub(crate) cluster_ip: Ipv4Addr,
+    pub(crate) cluster_ip: IpAddr,
     /// Only targets have one.
     pub(crate) node_port: Option<u16>,
-    pub(crate) endpoints: Vec<SocketAddrV4>,
+    pub(crate) endpoints: Vec<SocketAddr>,
     /// The endpoint that the last one has replaced.
-    pub(crate) replaced: Option<SocketAddrV4>,
+    pub(crate) replaced: Option<SocketAddr>,
 }
 
 /// All Services, in the order in which subjects get them.
@@ -130,21 +135,37 @@ impl Catalog {
         catalog
     }
 
+    /// Adds the Services for open flows, one for each server pod.
+    pub(crate) fn with_flows(mut self) -> Self {
+        for far in [false, true] {
+            let port = FLOWS_NODE_PORTS + u16::from(far);
+            let endpoint = SocketAddr::new(self.size.family.server(far), FLOWS_PORT);
+            self.add(format!("flows{port}"), Protocol::Tcp, Some(port), vec![endpoint]);
+        }
+        self
+    }
+
+    /// The Service for open flows to a server pod.
+    pub(crate) fn flows(&self, far: bool) -> Option<&Service> {
+        self.services.iter().rfind(|service| service.node_port == Some(FLOWS_NODE_PORTS + u16::from(far)))
+    }
+
     /// A target's Service.
     pub(crate) fn target(&self, target: Target) -> Option<&Service> {
         self.targets.iter().find(|(known, _)| *known == target).map(|(_, index)| &self.services[*index])
     }
 
     /// The last UDP target.
-    pub(crate) fn last_target(&self) -> Option<SocketAddrV4> {
+    pub(crate) fn last_target(&self) -> Option<SocketAddr> {
         let (_, index) = self.targets.iter().rfind(|(target, _)| target.protocol == Protocol::Udp)?;
-        Some(SocketAddrV4::new(self.services[*index].cluster_ip, PORT))
+        Some(SocketAddr::new(self.services[*index].cluster_ip, PORT))
     }
 
     /// Adds a Service whose endpoint answers to UDP.
     pub(crate) fn add_answering(&mut self) -> &Service {
         let number = self.services.len();
-        self.add(format!("new{number}"), Protocol::Udp, None, vec![SocketAddrV4::new(NEAR, FIRST_PORT)]);
+        let endpoint = SocketAddr::new(self.size.family.server(false), FIRST_PORT);
+        self.add(format!("new{number}"), Protocol::Udp, None, vec![endpoint]);
         &self.services[number]
     }
 
@@ -152,16 +173,8 @@ impl Catalog {
     pub(crate) fn add_filler(&mut self) {
         let (number, endpoints) = (self.services.len(), self.size.endpoints);
         let first = ENDPOINTS + (number * endpoints) as u32;
-        let endpoint = |at| SocketAddrV4::new(Ipv4Addr::from(first + at as u32), 8_080);
+        let endpoint = |at| SocketAddr::new(self.size.family.address(first + at as u32), 8_080);
         self.add(format!("s{number}"), Protocol::Tcp, None, (0..endpoints).map(endpoint).collect());
-    }
-
-    /// Replaces an endpoint of the last Service.
-    pub(crate) fn move_endpoint(&mut self) {
-        let Some(service) = self.services.last_mut() else { return };
-        let Some(endpoint) = service.endpoints.last_mut() else { return };
-        service.replaced = Some(*endpoint);
-        endpoint.set_ip(Ipv4Addr::from(u32::from(*endpoint.ip()) ^ MOVED));
     }
 
     fn add_targets(&mut self, positions: &[Position], position: Position) {
@@ -169,30 +182,38 @@ impl Catalog {
             return;
         }
         for protocol in [Protocol::Tcp, Protocol::Udp] {
-            for (far, address) in [(false, NEAR), (true, FAR)] {
+            for far in [false, true] {
+                let address = self.size.family.server(far);
                 let name = format!("{}-{}-{}", if far { "far" } else { "near" }, position.name(), protocol.lower());
                 let ports = FIRST_PORT..FIRST_PORT + self.size.endpoints as u16;
                 let node_port = NODE_PORTS + self.targets.len() as u16;
                 self.targets.push((Target { position, far, protocol }, self.services.len()));
-                self.add(name, protocol, Some(node_port), ports.map(|port| SocketAddrV4::new(address, port)).collect());
+                self.add(name, protocol, Some(node_port), ports.map(|port| SocketAddr::new(address, port)).collect());
             }
         }
     }
 
-    fn add(&mut self, name: String, protocol: Protocol, node_port: Option<u16>, endpoints: Vec<SocketAddrV4>) {
-        let cluster_ip = Ipv4Addr::from(CLUSTER_IPS + self.services.len() as u32);
+    fn add(&mut self, name: String, protocol: Protocol, node_port: Option<u16>, endpoints: Vec<SocketAddr>) {
+        let cluster_ip = self.size.family.address(CLUSTER_IPS + self.services.len() as u32);
         self.services.push(Service { name, protocol, cluster_ip, node_port, endpoints, replaced: None });
     }
 }
 
 impl Service {
+    /// Replaces the last endpoint.
+    pub(crate) fn move_endpoint(&mut self) {
+        let Some(endpoint) = self.endpoints.last_mut() else { return };
+        self.replaced = Some(*endpoint);
+        endpoint.set_ip(family_of(endpoint.ip()).address(low_bits(endpoint.ip()) ^ MOVED));
+    }
+
     pub(crate) fn is_target(&self) -> bool {
         self.node_port.is_some()
     }
 
     /// The number that identifies the Service in chain names.
     pub(crate) fn number(&self) -> u32 {
-        self.cluster_ip.into()
+        low_bits(self.cluster_ip)
     }
 
     /// The Service as an API object.
@@ -213,16 +234,17 @@ impl Service {
 
     /// The endpoints, in one slice for each port that they have.
     pub(crate) fn slices(&self) -> Vec<Value> {
-        let of_port = |all: &[SocketAddrV4]| {
-            let port = all.first().map_or(0, SocketAddrV4::port);
-            let endpoint = |address: &SocketAddrV4| json!({"addresses": [address.ip()], "conditions": {"ready": true}});
+        let of_port = |all: &[SocketAddr]| {
+            let port = all.first().map_or(0, SocketAddr::port);
+            let endpoint = |address: &SocketAddr| json!({"addresses": [address.ip()], "conditions": {"ready": true}});
             json!({
                 "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
                 "metadata": {
                     "namespace": "default", "name": format!("{}-{port}", self.name),
                     "labels": {"kubernetes.io/service-name": self.name},
                 },
-                "addressType": "IPv4", "ports": [{"name": "http", "port": port, "protocol": self.protocol.upper()}],
+                "addressType": family_of(self.cluster_ip).name(),
+                "ports": [{"name": "http", "port": port, "protocol": self.protocol.upper()}],
                 "endpoints": all.iter().map(endpoint).collect::<Vec<_>>(),
             })
         };
@@ -244,7 +266,7 @@ mod tests {
     #[test]
     fn targets_are_first_in_the_middle_and_last() {
         let positions = [Position::First, Position::Middle, Position::Last];
-        let catalog = Catalog::new(Size { services: 101, endpoints: 4 }, &positions);
+        let catalog = Catalog::new(Size { services: 101, endpoints: 4, family: Family::Ipv4 }, &positions);
         let at = |position| {
             let name = &catalog.target(Target { position, far: false, protocol: Protocol::Tcp }).unwrap().name;
             catalog.services.iter().position(|service| service.name == *name).unwrap()
@@ -256,7 +278,7 @@ mod tests {
 
     #[test]
     fn no_address_is_used_twice() {
-        let catalog = Catalog::new(Size { services: 1_000, endpoints: 25 }, &[Position::Middle]);
+        let catalog = Catalog::new(Size { services: 1_000, endpoints: 25, family: Family::Ipv4 }, &[Position::Middle]);
         let mut addresses: Vec<_> = catalog.services.iter().map(|service| service.cluster_ip).collect();
         addresses.sort_unstable();
         addresses.dedup();
@@ -274,7 +296,7 @@ mod tests {
 
     #[test]
     fn objects_are_as_the_api_has_them() {
-        let catalog = Catalog::new(Size { services: 2, endpoints: 3 }, &[Position::Last]);
+        let catalog = Catalog::new(Size { services: 2, endpoints: 3, family: Family::Ipv4 }, &[Position::Last]);
         for service in &catalog.services {
             let (object, slices) = service.typed().unwrap();
             assert_eq!(object.spec.unwrap().cluster_ip.unwrap(), service.cluster_ip.to_string());

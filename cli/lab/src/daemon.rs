@@ -1,7 +1,7 @@
 //! Service proxy daemons as deployed in production: they watch an API server.
 
 use std::fs;
-use std::net::SocketAddrV4;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -12,8 +12,8 @@ use skep_guard::{Cgroup, Netns, Process, stopping};
 use skep_topology::LINK;
 use tempfile::TempDir;
 
+use crate::family::{Family, FamilyExt as _};
 use crate::feed::{Feed, NODE_NAME};
-use crate::hosts::NODE;
 use crate::load::answers_within;
 use crate::rules::ensure_ipvs;
 use crate::tool::{Batch, signal_group, tie_to_lab};
@@ -81,7 +81,7 @@ pub(crate) fn clean_up(programs: &Programs, node: &Netns, timeout: Duration) -> 
 
 impl Running {
     /// Waits until a UDP target answers.
-    pub(crate) fn wait(&mut self, client: &Netns, target: SocketAddrV4, timeout: Duration) -> Result<()> {
+    pub(crate) fn wait(&mut self, client: &Netns, target: SocketAddr, timeout: Duration) -> Result<()> {
         let began = Instant::now();
         while !answers_within(client, target, TICK)? {
             if let Some(status) = self.process.try_wait()? {
@@ -96,6 +96,14 @@ impl Running {
     /// Pauses the daemon, so that it takes no CPU time from others. Its Services keep working.
     pub(crate) fn pause(&self) {
         signal_group(self.process.id(), Signal::SIGSTOP);
+    }
+
+    /// Lets the paused daemon run while `f` does.
+    pub(crate) fn during<T>(&self, f: impl FnOnce() -> T) -> T {
+        signal_group(self.process.id(), Signal::SIGCONT);
+        let result = f();
+        self.pause();
+        result
     }
 
     /// Resumes the daemon, and waits until it would apply a change at once.
@@ -124,7 +132,7 @@ impl Drop for Running {
 fn skep(program: &Path, node: &Netns, cgroup: &Cgroup, dir: &Path) -> Command {
     let mut command = Command::new(program);
     command.args(["node", "--only", "service-proxy", "--name", NODE_NAME, "--log", "warn", "--interface", LINK]);
-    command.args(["--node-ip", &NODE.to_string(), "--server", &Feed::url()]);
+    command.args(["--node-ip", &Family::Ipv4.node().to_string(), "--server", &Feed::url()]);
     command.arg("--netns").arg(node.path()).arg("--cgroup-root").arg(cgroup.path());
     // There are no pods of a container runtime.
     command.arg("--netns-dir").arg(dir).arg("--state-dir").arg(dir);

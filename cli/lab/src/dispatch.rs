@@ -43,7 +43,8 @@ pub(crate) fn run(args: &Dispatch) -> Result<Results> {
         if args.resume { Journal::resume(&args.out, &start)? } else { Journal::create(&args.out, start)? };
     let mut progress = Progress::start(plan.sizes.iter().map(|size| plan.estimate(*size, &lab.subjects())));
     for size in &plan.sizes {
-        let at = settings([("services", size.services), ("endpoints", size.endpoints)]);
+        let mut at = settings([("services", size.services), ("endpoints", size.endpoints)]);
+        at.extend(settings([("family", size.family.name())]));
         if journal.has(&at) {
             progress.pass();
             continue;

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 use crate::catalog::{Catalog, Service};
-use crate::hosts::NODE;
+use crate::family::{Family, FamilyExt as _};
 use crate::tool::tie_to_lab;
 
 /// Where nodes reach the server.
@@ -23,6 +23,7 @@ const ADDRESS: &str = "192.0.2.1";
 /// The name of the Node object for the first node of all sites.
 pub(crate) const NODE_NAME: &str = "node1";
 const KUBECONFIG: &str = "admin.kubeconfig";
+const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
 const REQUESTS_AT_ONCE: usize = 64;
 const WITHIN: Duration = Duration::from_secs(60);
 const GRACE: Duration = Duration::from_secs(20);
@@ -106,6 +107,17 @@ impl Feed {
         self.runtime.block_on(self.serve(service))
     }
 
+    /// Updates the endpoints of a Service.
+    pub(crate) fn update(&self, service: &Service) -> Result<()> {
+        for slice in service.slices() {
+            let path = format!("{SLICES}/{}", slice["metadata"]["name"].as_str().context("no name")?);
+            let request = http::Request::patch(&path).header("content-type", "application/merge-patch+json");
+            let patched = self.server()?.client.request::<Value>(request.body(serde_json::to_vec(&slice)?)?);
+            self.runtime.block_on(patched).with_context(|| format!("patch {path}"))?;
+        }
+        Ok(())
+    }
+
     async fn serve(&self, service: &Service) -> Result<()> {
         ensure!(!stopping(), "interrupted");
         self.create(service.object()).await?;
@@ -119,7 +131,7 @@ impl Feed {
         let path = match object["kind"].as_str() {
             Some("Node") => "/api/v1/nodes",
             Some("Service") => "/api/v1/namespaces/default/services",
-            _ => "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices",
+            _ => SLICES,
         };
         let request = http::Request::post(path).header("content-type", "application/json");
         let request = request.body(serde_json::to_vec(&object)?)?;
@@ -132,6 +144,6 @@ fn node() -> Value {
     json!({
         "apiVersion": "v1", "kind": "Node", "metadata": {"name": NODE_NAME},
         "spec": {"podCIDR": "10.42.1.0/24", "podCIDRs": ["10.42.1.0/24"]},
-        "status": {"addresses": [{"type": "InternalIP", "address": NODE}]},
+        "status": {"addresses": [{"type": "InternalIP", "address": Family::Ipv4.node()}]},
     })
 }

@@ -1,22 +1,16 @@
 //! The hosts of a subject: two nodes with pods, and a client outside. Addresses are the same for
 //! all subjects, so that all get the same Services.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use anyhow::{Result, ensure};
 use skep_bpf::Xdp;
 use skep_guard::{Cgroup, Netns};
-use skep_topology::{Cluster, LINK, Offload, Plain, Setup, inside, set_offload};
+use skep_topology::{Cluster, LINK, OUTSIDE_V6, Offload, Plain, Setup, inside, set_offload, write_sysctl};
 
+use crate::family::{Family, FamilyExt as _};
 use crate::load::Server;
 use crate::subject::{Path, Subject};
-
-/// The server on the client's node.
-pub(crate) const NEAR: Ipv4Addr = Ipv4Addr::new(10, 42, 1, 2);
-/// The server on the other node.
-pub(crate) const FAR: Ipv4Addr = Ipv4Addr::new(10, 42, 2, 1);
-/// The client's node, as clients outside see it.
-pub(crate) const NODE: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 11);
 
 /// The pod network implementation.
 enum Network {
@@ -36,7 +30,9 @@ impl Hosts {
     pub(crate) fn plain(endpoints: u16) -> Result<Self> {
         let plain = Plain::new(2)?;
         as_on_a_wire(&plain.outside, &plain.nodes[1]);
-        let servers = [Server::start(&plain.pods[0][1], endpoints)?, Server::start(&plain.pods[1][0], endpoints)?];
+        add_ipv6(&plain)?;
+        let server = |pod, far| Server::start(pod, &server_addresses(far), endpoints);
+        let servers = [server(&plain.pods[0][1], false)?, server(&plain.pods[1][0], true)?];
         let cgroup = Cgroup::create(&format!("{}-clients", plain.nodes[0].name()))?;
         Ok(Self { _servers: servers, network: Network::Linux(plain, cgroup) })
     }
@@ -44,16 +40,17 @@ impl Hosts {
     /// Nodes with Skep's datapath and pod network.
     pub(crate) fn skep(endpoints: u16, xdp: Xdp) -> Result<Self> {
         let cluster = Cluster::beside_others(&Setup { pods: 3, xdp, ..Setup::default() })?;
-        for (number, pod, address) in [(0, 1, NEAR), (1, 0, FAR)] {
-            let own = cluster.pod(number, pod).addresses[0];
-            ensure!(own == IpAddr::V4(address), "a pod has the address {own} instead of {address}");
+        for (number, pod, far) in [(0, 1, false), (1, 0, true)] {
+            let (own, expected) = (cluster.pod(number, pod).addresses, server_addresses(far));
+            ensure!(own == expected, "a pod has the addresses {own:?} instead of {expected:?}");
         }
         as_on_a_wire(&cluster.outside, &cluster.nodes[1].netns);
         if xdp == Xdp::Native {
             // A veth only receives from XDP if its other end has GRO on.
             set_offload(&cluster.switch, "node1", Offload::Merging, true);
         }
-        let server = |node, pod| Server::start(&cluster.pod(node, pod).netns, endpoints);
+        let server =
+            |node, pod| Server::start(&cluster.pod(node, pod).netns, &cluster.pod(node, pod).addresses, endpoints);
         Ok(Self { _servers: [server(0, 1)?, server(1, 0)?], network: Network::Skep(cluster) })
     }
 
@@ -102,6 +99,34 @@ impl Hosts {
             Network::Skep(_) => None,
         }
     }
+}
+
+fn server_addresses(far: bool) -> [IpAddr; 2] {
+    [Family::Ipv4, Family::Ipv6].map(|family| family.server(far))
+}
+
+/// Adds IPv6 addresses and routes that mirror those for IPv4. Nodes also get link-local addresses
+/// without DAD, because they need one to solicit a neighbor for a forwarded packet.
+fn add_ipv6(plain: &Plain) -> Result<()> {
+    let ip = |netns: &Netns, line: &str| netns.ip(&["-6"].into_iter().chain(line.split(' ')).collect::<Vec<_>>());
+    for ((node, pods), (number, other)) in plain.nodes.iter().zip(&plain.pods).zip([(1, 2), (2, 1)]) {
+        write_sysctl(node, "net/ipv6/conf/all/forwarding", "1")?;
+        ip(node, &format!("address add fe80::1{number}/64 dev {LINK} nodad"))?;
+        ip(node, &format!("address add fd00:77::1{number}/64 dev {LINK} nodad"))?;
+        ip(node, &format!("route add fd00:42:{other}::/64 via fd00:77::1{other}"))?;
+        for (pod, index) in pods.iter().zip(1..) {
+            ip(node, &format!("address add fe80::1/64 dev veth{index} nodad"))?;
+            ip(node, &format!("route add fd00:42:{number}::{index} dev veth{index}"))?;
+            ip(pod, &format!("address add fd00:42:{number}::{index}/128 dev eth0 nodad"))?;
+            ip(pod, "route add default via fe80::1 dev eth0")?;
+        }
+    }
+    let first = Family::Ipv6.node();
+    // A redirect would let packets from outside bypass the first node.
+    write_sysctl(&plain.outside, &format!("net/ipv6/conf/{LINK}/accept_redirects"), "0")?;
+    ip(&plain.outside, &format!("address add {OUTSIDE_V6}/64 dev {LINK} nodad"))?;
+    ip(&plain.outside, &format!("route add {} via {first}", Family::Ipv6.cluster_cidr()))?;
+    ip(&plain.nodes[1], &format!("route add {OUTSIDE_V6} via {first}"))
 }
 
 /// Packets reach the first node with whole checksums. Over a veth they would have partial ones,

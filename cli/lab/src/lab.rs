@@ -1,6 +1,8 @@
 //! All subjects at one size: they serve the Services, take turns with each load, and follow
 //! changes. A subject that fails is left out with its reason, and the others go on.
 
+use std::collections::BTreeMap;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -9,11 +11,13 @@ use skep_guard::stopping;
 
 use crate::catalog::{Catalog, Protocol, Size};
 use crate::daemon::Programs;
+use crate::family::Family;
 use crate::feed::Feed;
+use crate::flows::Flows;
 use crate::machine::ensure_memory;
 use crate::plan::{Plan, Series};
 use crate::site::{Site, Source, address};
-use crate::subject::{Service, Subject, SubjectExt as _};
+use crate::subject::{Path, Service, Subject, SubjectExt as _};
 
 /// Repetitions of the full sync and of the incremental change.
 const TIMES: usize = 6;
@@ -62,11 +66,12 @@ impl<'a> Lab<'a> {
             world.skip("", format!("{error:#}"));
             return Ok(());
         }
-        let mut catalog = Catalog::new(size, &self.plan.positions);
+        let mut catalog = Catalog::new(size, &self.plan.positions).with_flows();
         let mut ready = self.program(&catalog, world)?;
-        eprintln!("  taking turns");
-        for series in self.plan.series(size) {
-            self.take_turns(&catalog, &mut ready, series, seed, world)?;
+        self.sites.iter_mut().for_each(|site| site.start_churn(&catalog, self.plan.churn));
+        for path in &self.plan.paths {
+            eprintln!("  taking turns: {}", path.name());
+            self.measure_path(&catalog, &mut ready, *path, seed, world)?;
         }
         eprintln!("  following changes");
         ready.dedup_by_key(|(_, site)| *site);
@@ -102,7 +107,7 @@ impl<'a> Lab<'a> {
 
     /// Serves the catalog everywhere. Returns the subjects that do.
     fn program(&mut self, catalog: &Catalog, world: &mut World) -> Result<Vec<Ready>> {
-        let fed = self.feed.as_mut().map(|feed| {
+        let fed = self.feed.as_mut().filter(|_| catalog.size.family == Family::Ipv4).map(|feed| {
             eprintln!("  creating the Services in an API server");
             feed.start(&self.programs.skep, catalog).map_err(|error| format!("{error:#}"))
         });
@@ -123,10 +128,40 @@ impl<'a> Lab<'a> {
         Ok(ready)
     }
 
+    /// All series of a path, while each subject has its flows open on it.
+    fn measure_path(
+        &mut self,
+        catalog: &Catalog,
+        ready: &mut Vec<Ready>,
+        path: Path,
+        seed: u64,
+        world: &mut World,
+    ) -> Result<()> {
+        let mut series = self.plan.series(catalog.size);
+        series.retain(|series| series.path == path);
+        let mut taking = ready.clone();
+        taking.retain(|(subject, _)| series.iter().any(|series| subject.takes(path, series.load)));
+        thread::scope(|scope| {
+            let mut flows = BTreeMap::new();
+            for (subject, site) in taking {
+                check_interrupted()?;
+                match self.sites[site].open_flows(scope, catalog, (subject, path), self.plan.flows) {
+                    Ok(open) => drop(flows.insert(subject, open)),
+                    Err(error) => {
+                        leave_out(world, subject, &error.context(path.name()))?;
+                        ready.retain(|(other, _)| *other != subject);
+                    }
+                }
+            }
+            series.iter().try_for_each(|series| self.take_turns(catalog, &flows, ready, *series, seed, world))
+        })
+    }
+
     /// Subjects that fail are removed from `ready`.
     fn take_turns(
-        &self,
+        &mut self,
         catalog: &Catalog,
+        flows: &BTreeMap<Subject, Flows>,
         ready: &mut Vec<Ready>,
         Series { path, load, position, rounds }: Series,
         seed: u64,
@@ -143,7 +178,8 @@ impl<'a> Lab<'a> {
             }
             let (client, target) = ((subject, path), address(catalog, subject, path, position, protocol)?);
             let checked = turn.round.map_or_else(|| self.sites[site].check(client, target, load.is_udp()), |_| Ok(()));
-            match checked.and_then(|()| self.sites[site].take_turn(client, load, target)) {
+            let changes = (self.feed.as_ref(), self.plan.timeout);
+            match checked.and_then(|()| self.sites[site].take_turn(client, load, target, &flows[&subject], changes)) {
                 Ok(_) if turn.round.is_none() => {}
                 Ok(measurements) => measurements.iter().for_each(|(metric, unit, value)| {
                     world.add_at(subject.name(), metric, *unit, &at, *value);
@@ -168,7 +204,7 @@ impl<'a> Lab<'a> {
                 if metric == "program_new" {
                     catalog.add_filler();
                 } else {
-                    catalog.move_endpoint();
+                    catalog.services.last_mut().context("no Service")?.move_endpoint();
                 }
                 for turn in &round {
                     check_interrupted()?;

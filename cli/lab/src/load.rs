@@ -1,7 +1,7 @@
 //! The servers, and the clients that measure them.
 
 use std::io::{self, Read as _, Write as _};
-use std::net::{Ipv4Addr, Shutdown, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -35,7 +35,7 @@ const BLOCK: usize = 128 << 10;
 /// Clients that connect at once.
 const CLIENTS: usize = 8;
 /// Timeout after which a packet counts as lost.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A metric, and a sample of it.
 pub(crate) type Measurement = (&'static str, Unit, f64);
@@ -88,18 +88,20 @@ pub(crate) struct Server {
 
 impl Server {
     /// Starts them in a pod.
-    pub(crate) fn start<H: Host>(pod: &H, ports: u16) -> Result<Self> {
+    pub(crate) fn start<H: Host>(pod: &H, addresses: &[IpAddr], ports: u16) -> Result<Self> {
         let bind = || -> io::Result<Vec<_>> {
-            let bind = |port| {
-                let any = (Ipv4Addr::UNSPECIFIED, port);
-                let (streams, datagrams) = (TcpListener::bind(any)?, UdpSocket::bind(any)?);
+            let bind = |address: (IpAddr, u16)| {
+                let (streams, datagrams) = (TcpListener::bind(address)?, UdpSocket::bind(address)?);
                 // With a full queue, a connection takes a second.
                 listen(&streams, Backlog::MAXCONN)?;
                 streams.set_nonblocking(true)?;
                 datagrams.set_nonblocking(true)?;
                 Ok((streams, datagrams))
             };
-            (FIRST_PORT..FIRST_PORT + ports).map(bind).collect()
+            (FIRST_PORT..FIRST_PORT + ports)
+                .flat_map(|port| addresses.iter().map(move |ip| (*ip, port)))
+                .map(bind)
+                .collect()
         };
         let sockets = pod.enter(bind)?.context("start a server")?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -182,6 +184,8 @@ async fn serve_udp(socket: tokio::net::UdpSocket) {
 pub(crate) enum Load {
     /// `connect()`, timed.
     Connect,
+    /// One byte there and back on each open flow in turn, timed ([`crate::flows`]).
+    RoundTrips,
     /// Connect, one byte there and back, close.
     NewConnections,
     /// The same at a fixed rate per second, each timed from when it was due. A stall thus counts
@@ -227,12 +231,12 @@ impl Seen {
 }
 
 /// Whether a target answers.
-pub(crate) fn answers(client: &impl Host, target: SocketAddrV4, udp: bool) -> Result<()> {
+pub(crate) fn answers(client: &impl Host, target: SocketAddr, udp: bool) -> Result<()> {
     let ask = || -> io::Result<()> {
         if udp {
             return ask(&socket(target)?);
         }
-        let mut stream = TcpStream::connect_timeout(&target.into(), REPLY_TIMEOUT)?;
+        let mut stream = TcpStream::connect_timeout(&target, REPLY_TIMEOUT)?;
         stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         exchange(&mut stream)
     };
@@ -240,8 +244,8 @@ pub(crate) fn answers(client: &impl Host, target: SocketAddrV4, udp: bool) -> Re
 }
 
 /// The port of the endpoint that answers a new connection.
-pub(crate) fn answering_port(target: SocketAddrV4, timeout: Duration) -> io::Result<u16> {
-    let (mut stream, mut port) = (TcpStream::connect_timeout(&target.into(), timeout)?, [0; 2]);
+pub(crate) fn answering_port(target: SocketAddr, timeout: Duration) -> io::Result<u16> {
+    let (mut stream, mut port) = (TcpStream::connect_timeout(&target, timeout)?, [0; 2]);
     reset_on_close(&stream)?;
     stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
     stream.write_all(&[WHICH_PORT])?;
@@ -250,7 +254,7 @@ pub(crate) fn answering_port(target: SocketAddrV4, timeout: Duration) -> io::Res
 
 /// Whether a UDP target answers in the given time. It is asked every millisecond, each time from
 /// another port, because rules for a flow may outlive those for its Service.
-pub(crate) fn answers_within(client: &Netns, target: SocketAddrV4, time: Duration) -> Result<bool> {
+pub(crate) fn answers_within(client: &Netns, target: SocketAddr, time: Duration) -> Result<bool> {
     let end = Instant::now() + time;
     client.enter(|| {
         while Instant::now() < end {
@@ -272,8 +276,10 @@ impl Load {
     /// All loads, with the rate of the open loop.
     pub(crate) fn all(rate: u32) -> Vec<Load> {
         use Load::*;
-        let (tcp, udp) =
-            ([Connect, NewConnections, OpenLoop(rate), ManyClients, Requests, Stream], [Datagrams, Packets]);
+        let (tcp, udp) = (
+            [Connect, RoundTrips, NewConnections, OpenLoop(rate), ManyClients, Requests, Stream],
+            [Datagrams, Packets],
+        );
         [&tcp[..], &[WrkConnections, WrkRequests], &udp, &[Program]].concat()
     }
 
@@ -290,6 +296,7 @@ impl Load {
                 ("connect_p99", 0.99),
                 ("connect_p99.9", 0.999),
             ]),
+            Load::RoundTrips => quantiles(&[("round_trip_p50", 0.5), ("round_trip_p99", 0.99)]),
             Load::OpenLoop(_) => quantiles(&[("open_loop_p50", 0.5), ("open_loop_p99", 0.99)]),
             Load::Stream => vec![("throughput", Unit::Gigabits, seen.rate() * 8.0 / 1e9)],
             Load::NewConnections => rate("new_connections"),
@@ -312,7 +319,7 @@ impl Load {
     pub(crate) fn turn(self) -> Duration {
         Duration::from_millis(match self {
             Load::Program => 10,
-            Load::Connect | Load::Datagrams => 60,
+            Load::Connect | Load::RoundTrips | Load::Datagrams => 60,
             Load::ManyClients | Load::Requests => 100,
             Load::NewConnections | Load::Stream => 200,
             Load::Packets | Load::OpenLoop(_) => 400,
@@ -321,7 +328,7 @@ impl Load {
     }
 
     /// Takes a turn on a host.
-    pub(crate) fn run<H: Host>(self, client: &H, target: SocketAddrV4) -> Result<Seen> {
+    pub(crate) fn run<H: Host>(self, client: &H, target: SocketAddr) -> Result<Seen> {
         let time = self.turn();
         match self {
             Load::WrkRequests => return wrk(client, target, "keep-alive"),
@@ -354,7 +361,10 @@ impl Load {
                         Ok(((), began.elapsed()))
                     })
                 }
-                Load::WrkRequests | Load::WrkConnections | Load::Packets | Load::Program => {
+                Load::WrkRequests | Load::WrkConnections | Load::RoundTrips | Load::Program => {
+                    Err(io::ErrorKind::Unsupported.into())
+                }
+                Load::Packets => {
                     let socket = socket(target)?;
                     counted(time, || {
                         // The queue may be full.
@@ -371,14 +381,14 @@ impl Load {
 }
 
 /// Connects to a target while `f` runs. Also returns how many connections failed.
-pub(crate) fn failures_during<T>(client: &impl Host, target: SocketAddrV4, f: impl FnOnce() -> T) -> Result<(T, u64)> {
+pub(crate) fn failures_during<T>(client: &impl Host, target: SocketAddr, f: impl FnOnce() -> T) -> Result<(T, u64)> {
     let done = AtomicBool::new(false);
     let (started, has_started) = mpsc::channel::<()>();
     let connect = || {
         let mut failed = 0;
         drop(started);
         loop {
-            match TcpStream::connect_timeout(&target.into(), REPLY_TIMEOUT) {
+            match TcpStream::connect_timeout(&target, REPLY_TIMEOUT) {
                 Ok(stream) => failed += u64::from(reset_on_close(&stream).is_err()),
                 Err(_) => failed += 1,
             }
@@ -404,7 +414,7 @@ pub(crate) fn has_wrk() -> bool {
     Command::new("wrk").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
 }
 
-fn wrk(client: &impl Host, target: SocketAddrV4, connection: &str) -> Result<Seen> {
+fn wrk(client: &impl Host, target: SocketAddr, connection: &str) -> Result<Seen> {
     let mut command = client.command("taskset")?;
     command.args(["--cpu-list", "0", "wrk", "--threads", "1", "--connections", "1", "--duration", "1s"]);
     command.args(["--header", &format!("Connection: {connection}"), &format!("http://{target}/")]);
@@ -419,7 +429,7 @@ fn wrk(client: &impl Host, target: SocketAddrV4, connection: &str) -> Result<See
     Ok(Seen { times_us: Vec::new(), count, took: Duration::from_secs_f64(count as f64 / rate) })
 }
 
-fn timed<T>(time: Duration, mut operation: impl FnMut() -> io::Result<(T, Duration)>) -> io::Result<Seen> {
+pub(crate) fn timed<T>(time: Duration, mut operation: impl FnMut() -> io::Result<(T, Duration)>) -> io::Result<Seen> {
     let mut times_us = Vec::new();
     let seen = counted(time, || {
         times_us.push(operation()?.1.as_secs_f64() * 1e6);
@@ -457,7 +467,7 @@ fn open_loop(time: Duration, rate: u32, mut operation: impl FnMut() -> io::Resul
 }
 
 /// Sends data, and waits until the server has read all of it.
-fn stream(time: Duration, target: SocketAddrV4) -> io::Result<Seen> {
+fn stream(time: Duration, target: SocketAddr) -> io::Result<Seen> {
     let (mut stream, block, began) = (connect(target)?.0, vec![SINK; BLOCK], Instant::now());
     let blocks = counted(time, || stream.write_all(&block))?.count;
     stream.shutdown(Shutdown::Write)?;
@@ -465,7 +475,7 @@ fn stream(time: Duration, target: SocketAddrV4) -> io::Result<Seen> {
     Ok(Seen { times_us: Vec::new(), count: blocks * BLOCK as u64, took: began.elapsed() })
 }
 
-fn many(time: Duration, target: SocketAddrV4) -> io::Result<Seen> {
+fn many(time: Duration, target: SocketAddr) -> io::Result<Seen> {
     let began = Instant::now();
     thread::scope(|scope| {
         let client = || counted(time, || exchange(&mut connect(target)?.0));
@@ -480,7 +490,7 @@ fn many(time: Duration, target: SocketAddrV4) -> io::Result<Seen> {
 
 /// Also returns how long `connect()` took. The connection is closed by a reset, so that no port
 /// waits for late packets.
-fn connect(target: SocketAddrV4) -> io::Result<(TcpStream, Duration)> {
+fn connect(target: SocketAddr) -> io::Result<(TcpStream, Duration)> {
     let began = Instant::now();
     let stream = TcpStream::connect(target)?;
     let took = began.elapsed();
@@ -488,7 +498,7 @@ fn connect(target: SocketAddrV4) -> io::Result<(TcpStream, Duration)> {
     Ok((stream, took))
 }
 
-fn reset_on_close(stream: &TcpStream) -> io::Result<()> {
+pub(crate) fn reset_on_close(stream: &TcpStream) -> io::Result<()> {
     Ok(setsockopt(stream, Linger, &linger { l_onoff: 1, l_linger: 0 })?)
 }
 
@@ -497,8 +507,9 @@ fn exchange(stream: &mut TcpStream) -> io::Result<()> {
     stream.read_exact(&mut [0])
 }
 
-fn socket(target: SocketAddrV4) -> io::Result<UdpSocket> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+fn socket(target: SocketAddr) -> io::Result<UdpSocket> {
+    let any: IpAddr = if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0))?;
     socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
     socket.connect(target)?;
     Ok(socket)
@@ -509,7 +520,7 @@ fn ask(socket: &UdpSocket) -> io::Result<()> {
     socket.recv(&mut [0; 8]).map(drop)
 }
 
-fn pin<H: Host>(cpu: usize) {
+pub(crate) fn pin<H: Host>(cpu: usize) {
     if H::IS_DEDICATED {
         let mut cpus = CpuSet::new();
         // Where a cpuset forbids it, the scheduler chooses.

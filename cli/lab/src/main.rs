@@ -8,15 +8,19 @@
 //! Invariants: the machine's own network does not change. Only the loads of one subject run at a
 //! time. Measurements that this machine cannot run are skipped, with the reason in the results.
 //!
-//! Threads: each pod with a server has one for it. Clients run in threads of their own.
+//! Threads: each pod with a server has one for it. Clients run in threads of their own, and so do
+//! each subject's open flows and the endpoint changes.
 
 #![allow(clippy::arithmetic_side_effects, clippy::disallowed_methods, reason = "no duration comes from an object")]
 
 mod catalog;
+mod churn;
 mod cluster;
 mod daemon;
 mod dispatch;
+mod family;
 mod feed;
+mod flows;
 mod hosts;
 mod lab;
 mod load;
@@ -33,9 +37,10 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser as _;
-use skep_benchmark::{Results, Verdict, compare, overview, table, write_report};
+use skep_benchmark::{Results, Row, Verdict, compare, overview, settings, table, write_report};
 use skep_lab_args::{Args, Detail, FailOn, Output, Subject, Verb};
 
+use crate::catalog::Position;
 use crate::cluster::pod::{DIRECT, SERVICE};
 
 /// The allocator of `skep`, because the lab measures the daemon's code in its own process.
@@ -64,6 +69,29 @@ fn print(results: &Results, detail: Detail) {
         // nftables is becoming the default of kube-proxy.
         Detail::Table => println!("{}", overview(results, Subject::Skep.name(), Subject::Nftables.name())),
         Detail::Wide => println!("{}", table(results)),
+    }
+    if results.bench == "dispatch" {
+        print_ratios(results);
+    }
+}
+
+/// Prints the latencies of Skep and nftables as ratios to a direct connection.
+fn print_ratios(results: &Results) {
+    let middle = settings([("position", Position::Middle.name())]);
+    let is_shown = |row: &&Row| {
+        row.subject == Subject::Direct.name() && plan::LATENCIES.contains(&row.metric.as_str()) && row.is_at(&middle)
+    };
+    for (index, direct) in results.rows.iter().filter(is_shown).enumerate() {
+        if index == 0 {
+            println!("\nOVER DIRECT      skep  nftables  SETTINGS");
+        }
+        let [skep, nftables] = [Subject::Skep, Subject::Nftables].map(|subject| {
+            let mut rows = results.rows.iter().filter(|row| row.subject == subject.name());
+            let row = rows.find(|row| row.metric == direct.metric && row.settings == direct.settings);
+            row.and_then(|row| row.over(direct)).map_or("-".to_owned(), |ratio| format!("{:.3}", ratio.median))
+        });
+        let at: Vec<_> = direct.settings.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        println!("{:14}  {skep:>5}  {nftables:>8}  {}", direct.metric, at.join(" ").replace('"', ""));
     }
 }
 

@@ -7,9 +7,12 @@ use skep_benchmark::{Aim, Plot, PlotKind, Results, Settings, settings};
 use skep_lab_args::Dispatch;
 
 use crate::catalog::{Position, Size};
+use crate::family::Family;
 use crate::load::Load;
 use crate::subject::{Path, Service, Subject, SubjectExt as _};
 
+/// The main metrics.
+pub(crate) const LATENCIES: [&str; 2] = ["connect_p50", "round_trip_p50"];
 /// Overhead of a turn: a thread, and a move to a cgroup and back.
 const TURN_OVERHEAD: Duration = Duration::from_millis(25);
 
@@ -22,7 +25,12 @@ pub(crate) struct Plan {
     pub(crate) loads: Vec<Load>,
     /// Timeout for a subject to program all Services.
     pub(crate) timeout: Duration,
-    paths: Vec<Path>,
+    pub(crate) paths: Vec<Path>,
+    /// Open connections of each subject.
+    pub(crate) flows: u32,
+    /// Endpoint changes per second.
+    pub(crate) churn: u32,
+    families: Vec<Family>,
     rounds: usize,
     /// Requests per second in the open loop.
     rate: u32,
@@ -39,27 +47,37 @@ pub(crate) struct Series {
 
 impl Plan {
     pub(crate) fn new(args: &Dispatch) -> Self {
-        let (services, endpoints): (&[u32], &[u32]) = match args.quick {
-            true => (&[1, 1_000, 10_000], &[4]),
-            false => (&[1, 100, 1_000, 10_000, 40_000, 100_000], &[1, 4, 25]),
+        let (families, mut sizes) = (given_or(&args.families, Family::value_variants()), Vec::new());
+        for services in given_or(&args.services, &[10_000]) {
+            for endpoints in given_or(&args.endpoints, &[4]) {
+                let (services, endpoints) = (services as usize, endpoints as usize);
+                sizes.extend(families.iter().map(|family| Size { services, endpoints, family: *family }));
+            }
+        }
+        let loads = match (args.latency_only, args.quick) {
+            (true, _) => vec![Load::Connect, Load::RoundTrips],
+            (_, true) => {
+                vec![Load::Connect, Load::RoundTrips, Load::NewConnections, Load::Stream, Load::Packets, Load::Program]
+            }
+            _ => Load::all(args.rate),
         };
-        let (services, endpoints) = (given_or(&args.services, services), given_or(&args.endpoints, endpoints));
-        let size = |services: u32, endpoints: u32| Size { services: services as usize, endpoints: endpoints as usize };
         let plan = Self {
-            sizes: services.iter().flat_map(|one| endpoints.iter().map(move |each| size(*one, *each))).collect(),
+            sizes,
+            families,
+            flows: args.flows,
+            churn: args.churn,
             subjects: given_or(&args.subjects, Subject::value_variants()),
             paths: given_or(&args.paths, Path::value_variants()),
             positions: vec![Position::First, Position::Middle, Position::Last],
-            loads: Load::all(args.rate),
-            timeout: Duration::from_secs(args.timeout.unwrap_or(if args.quick { 45 } else { 600 })),
+            loads,
+            timeout: Duration::from_secs(args.timeout.unwrap_or(if args.quick { 90 } else { 600 })),
             rounds: 11,
             rate: args.rate,
         };
         if !args.quick {
             return plan;
         }
-        let loads = vec![Load::Connect, Load::NewConnections, Load::Stream, Load::Packets, Load::Program];
-        Self { positions: vec![Position::Middle], loads, rounds: 7, ..plan }
+        Self { positions: vec![Position::Middle], rounds: 7, ..plan }
     }
 
     /// All series at a size.
@@ -70,6 +88,7 @@ impl Plan {
                 // A position adds the time to find the Service, which `connect()` alone shows. Its
                 // targets are a few percent, which takes many short turns.
                 Load::Connect => (self.positions.as_slice(), 3 * self.rounds),
+                Load::RoundTrips => (&[Position::Middle][..], 3 * self.rounds),
                 // One check of our clients is enough.
                 Load::WrkConnections | Load::WrkRequests if size != self.sizes[0] => continue,
                 Load::WrkConnections | Load::WrkRequests => (&[Position::Middle][..], 3),
@@ -99,13 +118,19 @@ impl Plan {
     }
 
     pub(crate) fn describe(&self, results: &mut Results) {
-        let sizes: Vec<String> =
-            self.sizes.iter().map(|size| format!("{}x{}", size.services, size.endpoints)).collect();
+        let sizes: Vec<String> = self
+            .sizes
+            .iter()
+            .map(|size| format!("{}x{}/{}", size.services, size.endpoints, size.family.name()))
+            .collect();
         results.settings = settings([
             ("subjects", self.subjects.iter().map(|subject| subject.name()).collect::<Vec<_>>().join(",")),
             ("paths", self.paths.iter().map(|path| path.name()).collect::<Vec<_>>().join(",")),
             ("sizes", sizes.join(",")),
             ("rounds", self.rounds.to_string()),
+            ("flows", self.flows.to_string()),
+            ("churn", self.churn.to_string()),
+            ("loads", self.loads.len().to_string()),
             ("rate", self.rate.to_string()),
         ]);
         results.baseline = Some(Subject::Direct.name().to_owned());
@@ -116,27 +141,33 @@ impl Plan {
         results.method = [
             "Each subject has two nodes with pods, and a client outside, as network namespaces on one switch. All get the same Services. Most are never used. The targets are first, in the middle and last.",
             "The rules of netfilter are those that kube-proxy 1.36 writes. Their time to program is that of iptables-restore, nft or ipvsadm. For Skep, it also includes the work of its daemon.",
+            "Each subject keeps TCP connections open on the measured path, and endpoints of unused Services change during its turns. Skep applies each change at once. Netfilter rules are written once a second, as kube-proxy does by default.",
             "The client runs on the first CPU and the servers on the last. CPU time is that of the whole machine. Daemons are stopped while it is not their turn.",
         ]
         .map(str::to_owned)
         .into();
-        results.plots = self.plots();
+        results.plots = self.families.iter().flat_map(|family| self.plots(family.name())).collect();
         results.aims = aims();
     }
 
-    fn plots(&self) -> Vec<Plot> {
+    fn plots(&self, family: &str) -> Vec<Plot> {
         let against = || PlotKind::Against("services".to_owned());
         let mut plots = Vec::new();
         for path in self.paths.iter().map(|path| path.name()) {
             for (name, title, metric, kind) in [
                 ("connect", "Median time to connect", "connect_p50", against()),
+                ("round-trip", "Median round trip among the open flows", "round_trip_p50", against()),
                 ("quantiles", "Time to connect", "connect", PlotKind::Quantiles),
                 ("connections", "New connections", "new_connections", against()),
                 ("open-loop", "99th percentile of a request at a fixed rate", "open_loop_p99", against()),
                 ("throughput", "Throughput of one connection", "throughput", against()),
             ] {
-                let plot = Plot::new(&format!("{name}-{path}"), &format!("{title}, {path}"), metric, kind);
-                plots.push(plot.at(settings([("path", path), ("position", Position::Middle.name())])));
+                let plot = Plot::new(&format!("{name}-{path}-{family}"), &format!("{title}, {path}"), metric, kind);
+                plots.push(plot.at(settings([
+                    ("family", family),
+                    ("path", path),
+                    ("position", Position::Middle.name()),
+                ])));
             }
         }
         for (metric, title) in [
@@ -147,7 +178,8 @@ impl Plan {
             ("daemon_start", "Time from the start of a daemon until all Services answer"),
             ("daemon_memory", "Memory of the daemon"),
         ] {
-            plots.push(Plot::new(&metric.replace('_', "-"), title, metric, against()));
+            let name = format!("{}-{family}", metric.replace('_', "-"));
+            plots.push(Plot::new(&name, title, metric, against()).at(settings([("family", family)])));
         }
         plots
     }
@@ -169,10 +201,16 @@ fn aims() -> Vec<Aim> {
         all.extend(settings(path.map(|path| ("path", path.name()))));
         all
     };
-    let mut aims = Vec::new();
+    let mut aims = vec![
+        skep("connect_p50", Subject::Direct).at(at(None, Some(Path::SameNode))).at_most(1.05),
+        skep("connect_p50", Subject::Direct).at(at(None, Some(Path::OtherNode))).at_most(1.04),
+        skep("connect_p50", Subject::Direct).at(at(None, Some(Path::Outside))).at_most(1.10),
+        skep("round_trip_p50", Subject::Direct).at_most(0.93),
+    ];
+    aims.extend(LATENCIES.map(|metric| skep(metric, Subject::Nftables).at_most(0.9)));
     for path in [Path::SameNode, Path::OtherNode] {
+        aims.push(skep("connect_p50", Subject::SkepDirect).at(at(None, Some(path))).at_most(1.05));
         for direct in [Subject::Direct, Subject::SkepDirect] {
-            aims.push(skep("connect_p50", direct).at(at(None, Some(path))).at_most(1.05));
             aims.push(skep("connect_p99", direct).at(at(None, Some(path))).at_most(1.10));
         }
     }
@@ -207,14 +245,14 @@ mod tests {
 
     #[test]
     fn sizes_grow_and_come_once() {
-        let sizes = plan("--quick --services 100,1,100 --endpoints 25,4").sizes;
+        let sizes = plan("--quick --services 100,1,100 --endpoints 25,4 --families ipv4").sizes;
         let sizes: Vec<_> = sizes.iter().map(|size| (size.services, size.endpoints)).collect();
         assert_eq!(sizes, [(1, 4), (1, 25), (100, 4), (100, 25)]);
     }
 
     #[test]
     fn wrk_checks_our_clients_at_the_first_size_only() {
-        let plan = plan("--services 1,100 --endpoints 4");
+        let plan = plan("--services 1,100 --endpoints 4 --families ipv4");
         let has_wrk = |size: &Size| plan.series(*size).iter().any(|series| series.load == Load::WrkRequests);
         assert_eq!(plan.sizes.iter().map(has_wrk).collect::<Vec<_>>(), [true, false]);
     }

@@ -1,12 +1,12 @@
 //! The time that Skep's programs take for a packet, by `BPF_PROG_TEST_RUN`.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use etherparse::PacketBuilder;
 use nix::net::if_::if_nametoindex;
-use skep_topology::{Cluster, LINK, OUTSIDE};
+use skep_topology::{Cluster, LINK, OUTSIDE, OUTSIDE_V6};
 
 use crate::subject::Subject;
 
@@ -18,13 +18,14 @@ const XDP_TX: i32 = 3;
 const TC_ACT_REDIRECT: i32 = 7;
 
 /// The median time of a subject's program for a datagram of a known flow to a target.
-pub(crate) fn time(cluster: &Cluster, subject: Subject, target: SocketAddrV4) -> Result<Duration> {
+pub(crate) fn time(cluster: &Cluster, subject: Subject, target: SocketAddr) -> Result<Duration> {
     let (node, pod) = (&cluster.nodes[0], cluster.pod(0, 2));
+    let (outside, inside) = if target.is_ipv4() { (OUTSIDE, pod.addresses[0]) } else { (OUTSIDE_V6, pod.addresses[1]) };
     let kernel = node.datapath().inspect();
     node.netns.enter(|| {
         let (uplink, pod_link) = (if_nametoindex(LINK)?, pod.attachment.host_ifindex);
-        let outside = frame([[2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]], OUTSIDE, target)?;
-        let inside = frame([pod.attachment.pod_mac.0, pod.attachment.host_mac.0], pod.addresses[0], target)?;
+        let outside = frame([[2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]], outside, target)?;
+        let inside = frame([pod.attachment.pod_mac.0, pod.attachment.host_mac.0], inside, target)?;
         let (link, ifindex, frame, forwarded) = match subject {
             Subject::SkepPacket => (format!("pod_{pod_link}"), pod_link, inside, TC_ACT_REDIRECT),
             Subject::SkepXdp => {
@@ -43,10 +44,13 @@ pub(crate) fn time(cluster: &Cluster, subject: Subject, target: SocketAddrV4) ->
     })?
 }
 
-fn frame([from, to]: [[u8; 6]; 2], client: IpAddr, target: SocketAddrV4) -> Result<Vec<u8>> {
-    let IpAddr::V4(client) = client else { anyhow::bail!("{client} is not an IPv4 address") };
-    let (client, server): (Ipv4Addr, Ipv4Addr) = (client, *target.ip());
-    let builder = PacketBuilder::ethernet2(from, to).ipv4(client.octets(), server.octets(), TTL);
+fn frame([from, to]: [[u8; 6]; 2], client: IpAddr, target: SocketAddr) -> Result<Vec<u8>> {
+    let ethernet = PacketBuilder::ethernet2(from, to);
+    let builder = match (client, target.ip()) {
+        (IpAddr::V4(client), IpAddr::V4(server)) => ethernet.ipv4(client.octets(), server.octets(), TTL),
+        (IpAddr::V6(client), IpAddr::V6(server)) => ethernet.ipv6(client.octets(), server.octets(), TTL),
+        _ => anyhow::bail!("{client} and {target} have different IP families"),
+    };
     let mut frame = Vec::new();
     builder.udp(PORT, target.port()).write(&mut frame, &[0; 32]).context("make a packet")?;
     Ok(frame)

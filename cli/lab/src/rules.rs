@@ -10,11 +10,10 @@ use anyhow::Result;
 use skep_guard::Netns;
 
 use crate::catalog::Service;
+use crate::family::{Family, FamilyExt as _};
 use crate::tool::Batch;
 pub(crate) use ipvs::ensure_ipvs;
 
-/// The pods' addresses. Others get the node's address on their way to a Service.
-const CLUSTER_CIDR: &str = "10.42.0.0/16";
 /// The mark of packets that get the node's address.
 const MASQUERADE_MARK: &str = "0x4000";
 
@@ -30,16 +29,16 @@ pub(crate) enum Engine {
 }
 
 impl Engine {
-    /// Removes all rules and writes those that every node has.
-    pub(crate) fn reset(self, node: &Netns, timeout: Duration) -> Result<()> {
+    /// Removes all rules of a family and writes those that every node has.
+    pub(crate) fn reset(self, node: &Netns, family: Family, timeout: Duration) -> Result<()> {
         let iptables = |program| {
             let flush = Batch::new(&[program], "*nat\nCOMMIT\n*filter\nCOMMIT\n".to_owned());
-            vec![flush, Batch::new(&[program, "--noflush"], iptables::base())]
+            vec![flush, Batch::new(&[program, "--noflush"], iptables::base(family))]
         };
         let batches = match self {
-            Engine::IptablesLegacy => iptables("iptables-legacy-restore"),
-            Engine::IptablesNft => iptables("iptables-nft-restore"),
-            Engine::Nftables => vec![Batch::new(&["nft", "-f", "-"], nftables::base())],
+            Engine::IptablesLegacy => iptables(family.pick("iptables-legacy-restore", "ip6tables-legacy-restore")),
+            Engine::IptablesNft => iptables(family.pick("iptables-nft-restore", "ip6tables-nft-restore")),
+            Engine::Nftables => vec![Batch::new(&["nft", "-f", "-"], nftables::base(family))],
             Engine::Ipvs => {
                 ensure_ipvs()?;
                 ipvs::base()
@@ -49,12 +48,13 @@ impl Engine {
     }
 
     /// The rules of all Services, of which those that are `changed` have no chains yet, or others.
-    pub(crate) fn rules(self, services: &[Service], changed: impl Fn(&Service) -> bool) -> Vec<Batch> {
-        let iptables = |program| vec![Batch::new(&[program, "--noflush"], iptables::services(services, &changed))];
+    pub(crate) fn rules(self, family: Family, services: &[Service], changed: impl Fn(&Service) -> bool) -> Vec<Batch> {
+        let iptables =
+            |program| vec![Batch::new(&[program, "--noflush"], iptables::services(family, services, &changed))];
         match self {
-            Engine::IptablesLegacy => iptables("iptables-legacy-restore"),
-            Engine::IptablesNft => iptables("iptables-nft-restore"),
-            Engine::Nftables => vec![Batch::new(&["nft", "-f", "-"], nftables::services(services, changed))],
+            Engine::IptablesLegacy => iptables(family.pick("iptables-legacy-restore", "ip6tables-legacy-restore")),
+            Engine::IptablesNft => iptables(family.pick("iptables-nft-restore", "ip6tables-nft-restore")),
+            Engine::Nftables => vec![Batch::new(&["nft", "-f", "-"], nftables::services(family, services, changed))],
             Engine::Ipvs => ipvs::services(services.iter().filter(|service| changed(service))),
         }
     }

@@ -1,7 +1,8 @@
 //! Hosts that serve Services with one implementation.
 
 use std::fs;
-use std::net::SocketAddrV4;
+use std::net::SocketAddr;
+use std::thread::Scope;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -13,10 +14,13 @@ use skep_bpf::Datapath;
 use skep_guard::Netns;
 use skep_netmodel::{Model, NodeIdentity};
 
-use crate::catalog::{self, Catalog, FIRST_PORT, PORT, Position, Protocol, Size, Target};
+use crate::catalog::{self, Catalog, FIRST_PORT, FLOWS_PORT, PORT, Position, Protocol, Size, Target};
+use crate::churn::Churn;
 use crate::daemon::{Daemon, Programs, Running, clean_up};
+use crate::family::{Family, FamilyExt as _, family_of};
 use crate::feed::Feed;
-use crate::hosts::{FAR, Hosts, NEAR, NODE};
+use crate::flows::Flows;
+use crate::hosts::Hosts;
 use crate::load::{Load, Measurement, answers, failures_during};
 use crate::machine::{busy, ensure_memory, kernel_memory};
 use crate::programs;
@@ -43,6 +47,9 @@ pub(crate) struct Site {
     hosts: Hosts,
     /// The catalog in the model of Skep's daemon.
     model: Model,
+    /// The family of the catalog.
+    family: Family,
+    churn: Churn,
     /// Sizes that took long, and how long.
     slow: Vec<(Size, Duration)>,
 }
@@ -74,9 +81,10 @@ impl Site {
             Service::None | Service::Rules(_) | Service::Daemon(_) => Hosts::plain(endpoints)?,
         };
         if let Service::Rules(engine) = service {
-            engine.reset(hosts.node(), SHORT_TIMEOUT)?;
+            engine.reset(hosts.node(), Family::Ipv4, SHORT_TIMEOUT)?;
         }
-        Ok(Self { service, hosts, model: Model::new(NodeIdentity::default()), daemon: None, slow: Vec::new() })
+        let (model, churn) = (Model::new(NodeIdentity::default()), Churn::default());
+        Ok(Self { service, hosts, model, family: Family::Ipv4, churn, daemon: None, slow: Vec::new() })
     }
 
     /// The first node, which serves the catalog.
@@ -103,6 +111,7 @@ impl Site {
         source: Option<&Source<'_>>,
         timeout: Duration,
     ) -> Result<Programmed> {
+        ensure!(self.service.supports(catalog.size.family), "the lab runs this subject with IPv4 only");
         ensure_in_time(&self.slow, catalog.size, timeout)?;
         if let Service::Rules(_) | Service::Daemon(Daemon::KubeProxy(_)) = self.service {
             ensure_memory(catalog.size.rules(), "rules", RULE_BYTES)?;
@@ -124,7 +133,7 @@ impl Site {
         self.hosts.as_client(POD, |netns| {
             let began = Instant::now();
             feed.add(service)?;
-            running.wait(netns, SocketAddrV4::new(service.cluster_ip, PORT), timeout)?;
+            running.wait(netns, SocketAddr::new(service.cluster_ip, PORT), timeout)?;
             Ok(began.elapsed())
         })
     }
@@ -135,28 +144,76 @@ impl Site {
         self.write(&catalog.services, |service| std::ptr::eq(service, last), Some(catalog), timeout)
     }
 
-    /// A turn of a load, from a subject's client to a target.
-    pub(crate) fn take_turn(
+    /// Changes `rate` endpoints per second during all further turns.
+    pub(crate) fn start_churn(&mut self, catalog: &Catalog, rate: u32) {
+        if self.service != Service::None {
+            self.churn = Churn::new(&catalog.services, rate, matches!(self.service, Service::Rules(_)));
+        }
+    }
+
+    /// Opens `count` connections from a subject's client.
+    pub(crate) fn open_flows<'a>(
         &self,
+        scope: &'a Scope<'a, '_>,
+        catalog: &Catalog,
+        (subject, path): (Subject, Path),
+        count: u32,
+    ) -> Result<Flows> {
+        let far = path != Path::SameNode;
+        let server = |port| SocketAddr::new(catalog.size.family.server(far), port);
+        let (target, server) = match subject {
+            // Another port, so that subjects in the same pod do not compete for source ports.
+            Subject::Direct | Subject::SkepDirect => (server(FLOWS_PORT - 1), server(FLOWS_PORT - 1)),
+            _ => (frontend(catalog.flows(far).context("no Service for flows")?, path), server(FLOWS_PORT)),
+        };
+        let server = (self.hosts.server(far), server);
+        self.hosts.as_client((subject, path), |netns| Flows::open(scope, (netns, target), server, count))
+    }
+
+    /// A turn of a load, from a subject's client to a target, while endpoints change.
+    pub(crate) fn take_turn(
+        &mut self,
         client: (Subject, Path),
         load: Load,
-        target: SocketAddrV4,
+        target: SocketAddr,
+        flows: &Flows,
+        (feed, timeout): (Option<&Feed>, Duration),
     ) -> Result<Vec<Measurement>> {
         if load == Load::Program {
             let time = programs::time(self.hosts.cluster().context("no programs")?, client.0, target)?;
             return Ok(vec![("program_time", Unit::Nanoseconds, time.as_nanos() as f64)]);
         }
-        let received = self.datagrams_received(client.1)?;
-        let (seen, busy) = self.hosts.as_client(client, |netns| {
-            let before = busy()?;
-            let seen = load.run(netns, target)?;
-            anyhow::Ok((seen, busy()?.saturating_sub(before).as_secs_f64()))
+        let received = self.datagrams_received(client.1, target)?;
+        let Self { service, hosts, model, family, churn, daemon, .. } = self;
+        let (node, datapath) = (hosts.node(), hosts.cluster().map(|cluster| cluster.nodes[0].datapath()));
+        let write = |services: &[catalog::Service], numbers: &[u32]| {
+            let is_changed = |service: &catalog::Service| numbers.contains(&service.number());
+            let mut changed = services.iter().filter(|service| is_changed(service));
+            let written = match (*service, &datapath) {
+                (Service::Rules(engine), _) => {
+                    Batch::run_all(&engine.rules(*family, services, is_changed), node, timeout).map(drop)
+                }
+                (_, Some(datapath)) => changed.try_for_each(|one| apply(model, datapath, &[one.typed()?]).map(drop)),
+                (_, None) => changed.try_for_each(|one| feed.context("no API server")?.update(one)),
+            };
+            written.context("change an endpoint")
+        };
+        let (seen, busy) = hosts.as_client(client, |netns| {
+            let measure = || {
+                let before = busy()?;
+                let seen = if load == Load::RoundTrips { flows.take_turn()? } else { load.run(netns, target)? };
+                Ok((seen, busy()?.saturating_sub(before).as_secs_f64()))
+            };
+            match daemon {
+                Some(daemon) => daemon.during(|| churn.during(write, measure)),
+                None => churn.during(write, measure),
+            }
         })?;
         let mut measurements = load.measurements(&seen);
         if load == Load::NewConnections {
             measurements.push(("connection_cpu", Unit::Microseconds, busy * 1e6 / seen.count as f64));
         } else if load == Load::Packets {
-            let arrived = (self.datagrams_received(client.1)? - received) as f64;
+            let arrived = (self.datagrams_received(client.1, target)? - received) as f64;
             ensure!(arrived > 0.0, "no packet arrived");
             measurements.push(("packets", Unit::PerSecond, arrived / seen.took.as_secs_f64()));
             measurements.push(("packet_cpu", Unit::Nanoseconds, busy * 1e9 / arrived));
@@ -165,7 +222,7 @@ impl Site {
     }
 
     /// Whether a target answers.
-    pub(crate) fn check(&self, client: (Subject, Path), target: SocketAddrV4, udp: bool) -> Result<()> {
+    pub(crate) fn check(&self, client: (Subject, Path), target: SocketAddr, udp: bool) -> Result<()> {
         self.hosts.as_client(client, |netns| answers(netns, target, udp))
     }
 
@@ -191,8 +248,11 @@ impl Site {
     /// Starts with empty tables and serves the targets, which have traffic from then on. The time
     /// is that for all other Services.
     fn program_cold(&mut self, catalog: &Catalog, timeout: Duration) -> Result<Programmed> {
+        let previous = std::mem::replace(&mut self.family, catalog.size.family);
         if let Service::Rules(engine) = self.service {
-            engine.reset(self.hosts.node(), timeout.max(SHORT_TIMEOUT))?;
+            for family in [previous, self.family] {
+                engine.reset(self.hosts.node(), family, timeout.max(SHORT_TIMEOUT))?;
+            }
         } else if let Some(cluster) = self.hosts.cluster() {
             self.model = Model::new(NodeIdentity::default());
             cluster.nodes[0].datapath().sync_services([])?;
@@ -222,9 +282,9 @@ impl Site {
         traffic: Option<&Catalog>,
         timeout: Duration,
     ) -> Result<Programmed> {
-        let Self { service, hosts, model, .. } = self;
+        let Self { service, hosts, model, family, .. } = self;
         let (rules, objects) = match service {
-            Service::Rules(engine) => (engine.rules(services, changed), Vec::new()),
+            Service::Rules(engine) => (engine.rules(*family, services, changed), Vec::new()),
             _ => {
                 let objects = services.iter().filter(|service| changed(service)).map(catalog::Service::typed);
                 (Vec::new(), objects.collect::<Result<_, _>>()?)
@@ -246,15 +306,21 @@ impl Site {
     }
 
     /// Datagrams that have reached the server of a path since its start.
-    fn datagrams_received(&self, path: Path) -> Result<u64> {
-        let read = || fs::read_to_string("/proc/thread-self/net/snmp");
+    fn datagrams_received(&self, path: Path, target: SocketAddr) -> Result<u64> {
+        let file = if target.is_ipv4() { "snmp" } else { "snmp6" };
+        let read = || fs::read_to_string(format!("/proc/thread-self/net/{file}"));
         let text = self.hosts.server(path != Path::SameNode).enter(read)??;
-        let mut lines = text.lines().filter_map(|line| line.strip_prefix("Udp: "));
-        let (names, values) = lines.next().zip(lines.next()).context("no UDP counters")?;
+        let counters: Vec<_> = if target.is_ipv4() {
+            let mut lines = text.lines().filter_map(|line| line.strip_prefix("Udp: "));
+            let (names, values) = lines.next().zip(lines.next()).context("no UDP counters")?;
+            names.split(' ').zip(values.split(' ')).collect()
+        } else {
+            text.lines().filter_map(|line| line.strip_prefix("Udp6")?.split_once(' ')).collect()
+        };
         // Datagrams that overflowed the socket buffer have also arrived.
         let counted = |name: &str| matches!(name, "InDatagrams" | "RcvbufErrors");
-        let counters = names.split(' ').zip(values.split(' ')).filter(|(name, _)| counted(name));
-        Ok(counters.filter_map(|(_, value)| value.parse::<u64>().ok()).sum())
+        let counters = counters.into_iter().filter(|(name, _)| counted(name));
+        Ok(counters.filter_map(|(_, value)| value.trim().parse::<u64>().ok()).sum())
     }
 }
 
@@ -265,15 +331,18 @@ pub(crate) fn address(
     path: Path,
     position: Position,
     protocol: Protocol,
-) -> Result<SocketAddrV4> {
+) -> Result<SocketAddr> {
     let far = path != Path::SameNode;
     if matches!(subject, Subject::Direct | Subject::SkepDirect) {
-        return Ok(SocketAddrV4::new(if far { FAR } else { NEAR }, FIRST_PORT));
+        return Ok(SocketAddr::new(catalog.size.family.server(far), FIRST_PORT));
     }
-    let service = catalog.target(Target { position, far, protocol }).context("no such target")?;
+    Ok(frontend(catalog.target(Target { position, far, protocol }).context("no such target")?, path))
+}
+
+fn frontend(service: &catalog::Service, path: Path) -> SocketAddr {
     match (path, service.node_port) {
-        (Path::Outside, Some(port)) => Ok(SocketAddrV4::new(NODE, port)),
-        _ => Ok(SocketAddrV4::new(service.cluster_ip, PORT)),
+        (Path::Outside, Some(port)) => SocketAddr::new(family_of(service.cluster_ip).node(), port),
+        _ => SocketAddr::new(service.cluster_ip, PORT),
     }
 }
 
@@ -311,61 +380,78 @@ mod tests {
     /// All subjects except daemons, which need other binaries.
     #[test]
     fn every_subject_brings_clients_to_all_targets() {
-        let positions = [Position::First, Position::Middle, Position::Last];
         for subject in Subject::value_variants() {
             if matches!(subject.service(), Service::Daemon(_)) || (*subject == Subject::Ipvs && ensure_ipvs().is_err())
             {
                 continue;
             }
-            let mut catalog = Catalog::new(Size { services: 10, endpoints: 3 }, &positions);
             let mut site = Site::start(subject.service(), 3).unwrap();
-            assert_eq!(site.program(&catalog, None, SHORT_TIMEOUT).unwrap().failed, 0, "{subject:?}");
-            for path in Path::value_variants().iter().copied() {
-                let target = |position, protocol| address(&catalog, *subject, path, position, protocol).unwrap();
-                for position in positions.into_iter().filter(|_| subject.takes(path, Load::Connect)) {
-                    for protocol in [Protocol::Tcp, Protocol::Udp] {
-                        let target = target(position, protocol);
-                        site.check((*subject, path), target, protocol == Protocol::Udp).unwrap();
-                    }
+            for family in Family::value_variants().iter().filter(|family| subject.service().supports(**family)) {
+                reach_all_targets(&mut site, *subject, *family);
+            }
+        }
+    }
+
+    fn reach_all_targets(site: &mut Site, subject: Subject, family: Family) {
+        let positions = [Position::First, Position::Middle, Position::Last];
+        let mut catalog = Catalog::new(Size { services: 10, endpoints: 3, family }, &positions).with_flows();
+        assert_eq!(site.program(&catalog, None, SHORT_TIMEOUT).unwrap().failed, 0, "{subject:?} {family:?}");
+        site.start_churn(&catalog, 10);
+        let turn = |site: &mut Site, path, load| {
+            let target = address(&catalog, subject, path, Position::Last, Protocol::Udp).unwrap();
+            std::thread::scope(|scope| {
+                let flows = site.open_flows(scope, &catalog, (subject, path), 10).unwrap();
+                let forwarded = |site: &Site| {
+                    site.hosts.cluster().map(|cluster| cluster.nodes[0].counter(skep_abi::Metric::XdpForward))
+                };
+                let before = forwarded(site);
+                site.take_turn((subject, path), load, target, &flows, (None, SHORT_TIMEOUT)).unwrap();
+                // XDP must not leave its packets to tcx, which would be measured in its name.
+                assert!(load != Load::Packets || forwarded(site) > before, "{family:?}");
+            });
+        };
+        for path in Path::value_variants().iter().copied() {
+            for position in positions.into_iter().filter(|_| subject.takes(path, Load::Connect)) {
+                for protocol in [Protocol::Tcp, Protocol::Udp] {
+                    let target = address(&catalog, subject, path, position, protocol).unwrap();
+                    site.check((subject, path), target, protocol == Protocol::Udp).unwrap();
                 }
-                if subject.takes(path, Load::Program) {
-                    site.take_turn((*subject, path), Load::Program, target(Position::Last, Protocol::Udp)).unwrap();
-                }
             }
-            // XDP must not leave its packets to tcx, which would be measured in its name.
-            if *subject == Subject::SkepXdp {
-                let target = address(&catalog, *subject, Path::Outside, Position::Last, Protocol::Udp).unwrap();
-                let node = &site.hosts.cluster().unwrap().nodes[0];
-                let turn = || site.take_turn((*subject, Path::Outside), Load::Packets, target).unwrap();
-                assert!(skep_topology::moved(node, skep_abi::Metric::XdpForward, turn).1 > 0);
+            for load in [Load::RoundTrips, Load::Program].into_iter().filter(|load| subject.takes(path, *load)) {
+                turn(site, path, load);
             }
-            // A Service that is added answers too.
-            let target = SocketAddrV4::new(catalog.add_answering().cluster_ip, PORT);
-            assert_eq!(site.change_last(&catalog, SHORT_TIMEOUT).unwrap().failed, 0, "{subject:?}");
-            if *subject != Subject::Direct {
-                site.check(POD, target, true).unwrap();
-            }
+        }
+        if subject == Subject::SkepXdp {
+            turn(site, Path::Outside, Load::Packets);
+        }
+        // A Service that is added answers too.
+        let target = SocketAddr::new(catalog.add_answering().cluster_ip, PORT);
+        assert_eq!(site.change_last(&catalog, SHORT_TIMEOUT).unwrap().failed, 0, "{subject:?} {family:?}");
+        if subject != Subject::Direct {
+            site.check(POD, target, true).unwrap();
         }
     }
 
     #[test]
     fn a_service_without_endpoints_does_not_answer_yet() {
-        let mut catalog = Catalog::new(Size { services: 1, endpoints: 0 }, &[]);
+        let mut catalog = Catalog::new(Size { services: 1, endpoints: 0, family: Family::Ipv4 }, &[]);
         catalog.add_filler();
         catalog.services[0].protocol = Protocol::Udp;
         let mut site = Site::start(Subject::Skep.service(), 1).unwrap();
         site.write(&catalog.services, |_| true, None, SHORT_TIMEOUT).unwrap();
-        let target = SocketAddrV4::new(catalog.services[0].cluster_ip, PORT);
+        let target = SocketAddr::new(catalog.services[0].cluster_ip, PORT);
         let answers = |netns: &Netns| crate::load::answers_within(netns, target, Duration::from_millis(10));
         assert!(!site.hosts.as_client(POD, answers).unwrap());
     }
 
     #[test]
     fn sizes_that_cannot_be_served_in_time_are_not_tried() {
-        let slow = [(Size { services: 10_000, endpoints: 4 }, Duration::from_secs(20))];
-        let tried = |services, endpoints| ensure_in_time(&slow, Size { services, endpoints }, SHORT_TIMEOUT);
+        let slow = [(Size { services: 10_000, endpoints: 4, family: Family::Ipv4 }, Duration::from_secs(20))];
+        let tried = |services, endpoints| {
+            ensure_in_time(&slow, Size { services, endpoints, family: Family::Ipv4 }, SHORT_TIMEOUT)
+        };
         assert!(tried(10_000, 4).is_ok() && tried(10_000, 25).is_ok() && tried(40_000, 1).is_ok());
-        let reason = "10000 Services × 4 endpoints took 20 s, so these would take more than 60 s (--timeout)";
+        let reason = "10000 IPv4 Services × 4 endpoints took 20 s, so these would take more than 60 s (--timeout)";
         assert_eq!(tried(40_000, 4).unwrap_err().to_string(), reason);
     }
 }

@@ -4,6 +4,7 @@ use skep_bpf::Xdp;
 pub(crate) use skep_lab_args::{Path, Subject};
 
 use crate::daemon::Daemon;
+use crate::family::Family;
 use crate::load::Load;
 use crate::rules::Engine;
 
@@ -14,6 +15,13 @@ pub(crate) enum Service {
     Rules(Engine),
     Skep(Xdp),
     Daemon(Daemon),
+}
+
+impl Service {
+    /// Whether the lab can set the implementation up for a family.
+    pub(crate) fn supports(self, family: Family) -> bool {
+        family == Family::Ipv4 || !matches!(self, Service::Rules(Engine::Ipvs) | Service::Daemon(_))
+    }
 }
 
 pub(crate) trait SubjectExt {

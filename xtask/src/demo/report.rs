@@ -36,7 +36,10 @@ impl Report {
     fn next_steps(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let Some(server) = &self.kept_server else {
             writeln!(f, "Try next   ./x demo --keep    # keep the cluster, and open its dashboard")?;
-            return writeln!(f, "           ./x bench dispatch --dev --quick    # compare with nftables");
+            return writeln!(
+                f,
+                "           ./x bench dispatch --dev --quick --services 1000    # compare with nftables"
+            );
         };
         writeln!(f, "Try next   export KUBECONFIG={}", kubeconfig(NAME).display())?;
         writeln!(f, "           ./x cluster --name {NAME} exec 1 skep net top")?;

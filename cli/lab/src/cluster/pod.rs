@@ -1,6 +1,6 @@
 //! The processes in the pods of `skep bench cluster`.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -58,7 +58,7 @@ pub(crate) fn run(role: &Pod) -> Result<()> {
     // The first process of a container ignores signals that it does not handle.
     stop_on_signals()?;
     let Pod::Measure { job } = role else {
-        let _server = Server::start(&OwnHost, 2)?;
+        let _server = Server::start(&OwnHost, &[Ipv4Addr::UNSPECIFIED.into()], 2)?;
         while !stopping() {
             sleep(ATTEMPT);
         }
@@ -85,7 +85,7 @@ impl Job {
                 [&service, &slice].map(|it| format!("{}/{name}", collection(namespace, it)));
             api.create(namespace, &slice)?;
             let began = Instant::now();
-            let address = SocketAddrV4::new(api.create_service(namespace, &service)?, PORT);
+            let address = SocketAddr::from((api.create_service(namespace, &service)?, PORT));
             let answers_from =
                 |port| until(api, address, || answering_port(address, ATTEMPT).is_ok_and(|it| it == port));
             answers_from(FIRST_PORT)?;
@@ -113,7 +113,7 @@ impl Job {
         ];
         for Target { path, pod, service } in &self.targets {
             let subjects =
-                [(DIRECT, SocketAddrV4::new(*pod, FIRST_PORT)), (SERVICE, SocketAddrV4::new(*service, PORT))];
+                [(DIRECT, SocketAddr::from((*pod, FIRST_PORT))), (SERVICE, SocketAddr::from((*service, PORT)))];
             for (_, address) in subjects {
                 until(api, address, || answers(&OwnHost, address, false).is_ok())?;
             }
@@ -141,7 +141,7 @@ impl Job {
                 Ok(is_seen && ["replicas", "updatedReplicas", "availableReplicas"].iter().all(has_all))
             })
         };
-        let address = SocketAddrV4::new(self.rollout, PORT);
+        let address = SocketAddr::from((self.rollout, PORT));
         let mut deployment = wait()?;
         until(api, address, || answers(&OwnHost, address, false).is_ok())?;
         for _ in 0..self.rounds.min(ROLLOUTS_MAX) {
@@ -158,7 +158,7 @@ impl Job {
     }
 }
 
-fn until(api: &Api, address: SocketAddrV4, answers: impl Fn() -> bool) -> Result<()> {
+fn until(api: &Api, address: SocketAddr, answers: impl Fn() -> bool) -> Result<()> {
     let began = Instant::now();
     while !answers() {
         ensure!(!stopping(), "interrupted");

@@ -6,12 +6,14 @@
 
 use std::fmt::Write as _;
 
-use super::{CLUSTER_CIDR, MASQUERADE_MARK};
+use super::MASQUERADE_MARK;
 use crate::catalog::{PORT, Service};
+use crate::family::{Family, FamilyExt as _};
 
 /// The chains that every node has, and how packets get there. Written once.
-pub(super) fn base() -> String {
+pub(super) fn base(family: Family) -> String {
     let mark = MASQUERADE_MARK;
+    let localnet = family.pick("-A KUBE-FIREWALL ! -s 127.0.0.0/8 -d 127.0.0.0/8 -m comment --comment \"block incoming localnet connections\" -m conntrack ! --ctstate RELATED,ESTABLISHED,DNAT -j DROP\n", "");
     format!(
         "*filter
 :KUBE-NODEPORTS - [0:0]
@@ -31,8 +33,7 @@ pub(super) fn base() -> String {
 -A OUTPUT -m conntrack --ctstate NEW -m comment --comment \"kubernetes load balancer firewall\" -j KUBE-PROXY-FIREWALL
 -A OUTPUT -m conntrack --ctstate NEW -m comment --comment \"kubernetes service portals\" -j KUBE-SERVICES
 -A OUTPUT -j KUBE-FIREWALL
--A KUBE-FIREWALL ! -s 127.0.0.0/8 -d 127.0.0.0/8 -m comment --comment \"block incoming localnet connections\" -m conntrack ! --ctstate RELATED,ESTABLISHED,DNAT -j DROP
--A KUBE-FORWARD -m conntrack --ctstate INVALID -j DROP
+{localnet}-A KUBE-FORWARD -m conntrack --ctstate INVALID -j DROP
 -A KUBE-FORWARD -m comment --comment \"kubernetes forwarding rules\" -m mark --mark {mark}/{mark} -j ACCEPT
 -A KUBE-FORWARD -m comment --comment \"kubernetes forwarding conntrack rule\" -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
 COMMIT
@@ -55,7 +56,7 @@ COMMIT
 
 /// The table that leads to all Services, and the chains of those that are `detailed`. Other
 /// chains stay as they are. kube-proxy writes only changed ones, too, but always the whole table.
-pub(super) fn services(services: &[Service], detailed: impl Fn(&Service) -> bool) -> String {
+pub(super) fn services(family: Family, services: &[Service], detailed: impl Fn(&Service) -> bool) -> String {
     let (mut chains, mut table, mut rules) = (String::new(), String::new(), String::new());
     let _ = writeln!(chains, "*nat\n:KUBE-SERVICES - [0:0]\n:KUBE-NODEPORTS - [0:0]");
     for service in services {
@@ -72,7 +73,7 @@ pub(super) fn services(services: &[Service], detailed: impl Fn(&Service) -> bool
             );
         }
         if detailed(service) {
-            detail(service, &mut chains, &mut rules);
+            detail(service, family.cluster_cidr(), &mut chains, &mut rules);
         }
     }
     table.push_str(
@@ -82,7 +83,7 @@ pub(super) fn services(services: &[Service], detailed: impl Fn(&Service) -> bool
 }
 
 /// The chains of one Service and of its endpoints.
-fn detail(service: &Service, chains: &mut String, rules: &mut String) {
+fn detail(service: &Service, pods: &str, chains: &mut String, rules: &mut String) {
     let number = service.number();
     let (name, protocol, ip) = (&service.name, service.protocol.lower(), service.cluster_ip);
     let _ = writeln!(chains, ":KUBE-SVC-{number:016X} - [0:0]");
@@ -96,7 +97,7 @@ fn detail(service: &Service, chains: &mut String, rules: &mut String) {
     }
     let _ = writeln!(
         rules,
-        "-A KUBE-SVC-{number:016X} -m comment --comment \"default/{name}:http cluster IP\" -m {protocol} -p {protocol} -d {ip} --dport {PORT} ! -s {CLUSTER_CIDR} -j KUBE-MARK-MASQ"
+        "-A KUBE-SVC-{number:016X} -m comment --comment \"default/{name}:http cluster IP\" -m {protocol} -p {protocol} -d {ip} --dport {PORT} ! -s {pods} -j KUBE-MARK-MASQ"
     );
     let all = service.endpoints.len();
     for (at, endpoint) in service.endpoints.iter().enumerate() {

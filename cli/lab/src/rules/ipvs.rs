@@ -7,9 +7,9 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 
-use super::{CLUSTER_CIDR, MASQUERADE_MARK};
+use super::MASQUERADE_MARK;
 use crate::catalog::{PORT, Service};
-use crate::hosts::NODE;
+use crate::family::{Family, FamilyExt as _};
 use crate::tool::Batch;
 
 const SETS: [(&str, &str); 3] = [
@@ -26,7 +26,7 @@ pub(crate) fn ensure_ipvs() -> Result<()> {
 
 /// The base rules of every node, without any Service.
 pub(super) fn base() -> Vec<Batch> {
-    let mark = MASQUERADE_MARK;
+    let (mark, pods) = (MASQUERADE_MARK, Family::Ipv4.cluster_cidr());
     let sets = SETS.map(|(name, kind)| format!("create {name} {kind}\nflush {name}\n")).concat();
     let rules = format!(
         "*nat
@@ -38,7 +38,7 @@ pub(super) fn base() -> Vec<Batch> {
 -A OUTPUT -j KUBE-SERVICES
 -A POSTROUTING -j KUBE-POSTROUTING
 -A KUBE-SERVICES -s 127.0.0.0/8 -j RETURN
--A KUBE-SERVICES ! -s {CLUSTER_CIDR} -m set --match-set KUBE-CLUSTER-IP dst,dst -j KUBE-MARK-MASQ
+-A KUBE-SERVICES ! -s {pods} -m set --match-set KUBE-CLUSTER-IP dst,dst -j KUBE-MARK-MASQ
 -A KUBE-SERVICES -m addrtype --dst-type LOCAL -j KUBE-NODE-PORT
 -A KUBE-SERVICES -m set --match-set KUBE-CLUSTER-IP dst,dst -j ACCEPT
 -A KUBE-NODE-PORT -p tcp -m set --match-set KUBE-NODE-PORT-TCP dst -j KUBE-MARK-MASQ
@@ -62,9 +62,10 @@ COMMIT
 /// Adds Services, or replaces an endpoint of those that have a replaced one.
 pub(super) fn services<'a>(services: impl Iterator<Item = &'a Service>) -> Vec<Batch> {
     let (mut servers, mut addresses, mut sets) = (String::new(), String::new(), String::new());
+    let node = Family::Ipv4.node();
     for service in services {
         let (protocol, ip) = (service.protocol.lower(), service.cluster_ip);
-        let frontends = [Some(format!("{ip}:{PORT}")), service.node_port.map(|port| format!("{NODE}:{port}"))];
+        let frontends = [Some(format!("{ip}:{PORT}")), service.node_port.map(|port| format!("{node}:{port}"))];
         for frontend in frontends.into_iter().flatten() {
             let server = format!("--{protocol}-service {frontend}");
             let (first, added) = match service.replaced {

@@ -5,46 +5,48 @@
 
 use std::fmt::Write as _;
 
-use super::{CLUSTER_CIDR, MASQUERADE_MARK};
+use super::MASQUERADE_MARK;
 use crate::catalog::{PORT, Service};
-use crate::hosts::NODE;
+use crate::family::{Family, FamilyExt as _};
 
 /// An element of a map is written in a command for at most this many, because `nft` takes more time
 /// for longer ones.
 const BATCH: usize = 1_000;
 
 /// The table, with the sets and chains that every node has. Replaces an earlier one.
-pub(super) fn base() -> String {
+pub(super) fn base(family: Family) -> String {
     let mark = MASQUERADE_MARK;
+    let (ip, addr) = family.pick(("ip", "ipv4_addr"), ("ip6", "ipv6_addr"));
+    let (node, pods, services) = (family.node(), family.cluster_cidr(), family.service_cidr());
     format!(
-        "add table ip kube-proxy
-delete table ip kube-proxy
-table ip kube-proxy {{
-  set hairpin-connections {{ type ipv4_addr . ipv4_addr . inet_proto . inet_service; }}
-  set cluster-ips {{ type ipv4_addr; }}
-  set nodeport-ips {{ type ipv4_addr; elements = {{ {NODE} }}; }}
-  map no-endpoint-services {{ type ipv4_addr . inet_proto . inet_service : verdict; }}
+        "add table {ip} kube-proxy
+delete table {ip} kube-proxy
+table {ip} kube-proxy {{
+  set hairpin-connections {{ type {addr} . {addr} . inet_proto . inet_service; }}
+  set cluster-ips {{ type {addr}; }}
+  set nodeport-ips {{ type {addr}; elements = {{ {node} }}; }}
+  map no-endpoint-services {{ type {addr} . inet_proto . inet_service : verdict; }}
   map no-endpoint-nodeports {{ type inet_proto . inet_service : verdict; }}
-  map firewall-ips {{ type ipv4_addr . inet_proto . inet_service : verdict; }}
-  map service-ips {{ type ipv4_addr . inet_proto . inet_service : verdict; }}
+  map firewall-ips {{ type {addr} . inet_proto . inet_service : verdict; }}
+  map service-ips {{ type {addr} . inet_proto . inet_service : verdict; }}
   map service-nodeports {{ type inet_proto . inet_service : verdict; }}
 
   chain reject-chain {{ reject; }}
-  chain nodeport-endpoints-check {{ ip daddr @nodeport-ips meta l4proto . th dport vmap @no-endpoint-nodeports; }}
-  chain service-endpoints-check {{ ip daddr . meta l4proto . th dport vmap @no-endpoint-services; }}
-  chain firewall-check {{ ip daddr . meta l4proto . th dport vmap @firewall-ips; }}
+  chain nodeport-endpoints-check {{ {ip} daddr @nodeport-ips meta l4proto . th dport vmap @no-endpoint-nodeports; }}
+  chain service-endpoints-check {{ {ip} daddr . meta l4proto . th dport vmap @no-endpoint-services; }}
+  chain firewall-check {{ {ip} daddr . meta l4proto . th dport vmap @firewall-ips; }}
   chain cluster-ips-check {{
-    ip daddr @cluster-ips reject
-    ip daddr 10.96.0.0/12 drop
+    {ip} daddr @cluster-ips reject
+    {ip} daddr {services} drop
   }}
   chain services {{
-    ip daddr @cluster-ips ip saddr != {CLUSTER_CIDR} meta mark set meta mark or {mark}
-    ip daddr . meta l4proto . th dport vmap @service-ips
-    ip daddr @nodeport-ips meta l4proto . th dport vmap @service-nodeports
+    {ip} daddr @cluster-ips {ip} saddr != {pods} meta mark set meta mark or {mark}
+    {ip} daddr . meta l4proto . th dport vmap @service-ips
+    {ip} daddr @nodeport-ips meta l4proto . th dport vmap @service-nodeports
   }}
   chain masquerading {{
     meta mark and {mark} != 0 meta mark set meta mark xor {mark} masquerade fully-random
-    ct status dnat ip saddr . ip daddr . meta l4proto . th dport @hairpin-connections masquerade fully-random
+    ct status dnat {ip} saddr . {ip} daddr . meta l4proto . th dport @hairpin-connections masquerade fully-random
   }}
 
   chain filter-prerouting-pre-dnat {{ type filter hook prerouting priority dstnat - 10; ct state new jump firewall-check; }}
@@ -74,33 +76,34 @@ table ip kube-proxy {{
 
 /// The chains of the Services that are `written`, and their elements in the maps. Only
 /// these are written, as kube-proxy does it. A chain that exists is replaced.
-pub(super) fn services(services: &[Service], written: impl Fn(&Service) -> bool) -> String {
+pub(super) fn services(family: Family, services: &[Service], written: impl Fn(&Service) -> bool) -> String {
+    let ip = family.pick("ip", "ip6");
     let (mut chains, mut rules) = (String::new(), String::new());
     let (mut ips, mut addresses, mut ports) = (Vec::new(), Vec::new(), Vec::new());
     for service in services.iter().filter(|service| written(service)) {
-        let (protocol, ip) = (service.protocol.lower(), service.cluster_ip);
+        let (protocol, cluster_ip) = (service.protocol.lower(), service.cluster_ip);
         let name = format!("{:08X}-default/{}/{protocol}/http", service.number(), service.name);
         let mut add = |chain: &str, rule: &str| {
-            let _ = writeln!(chains, "add chain ip kube-proxy {chain}\nflush chain ip kube-proxy {chain}");
-            let _ = writeln!(rules, "add rule ip kube-proxy {chain} {rule}");
+            let _ = writeln!(chains, "add chain {ip} kube-proxy {chain}\nflush chain {ip} kube-proxy {chain}");
+            let _ = writeln!(rules, "add rule {ip} kube-proxy {chain} {rule}");
         };
         let endpoints = service.endpoints.iter().enumerate();
         let choices: Vec<String> = endpoints.map(|(at, one)| format!("{at} : {} . {}", one.ip(), one.port())).collect();
         let choice = format!("numgen random mod {} map {{ {} }}", choices.len(), choices.join(", "));
-        add(&format!("service-{name}"), &format!("meta l4proto {protocol} dnat ip to {choice}"));
-        addresses.push(ip.to_string());
-        ips.push(format!("{ip} . {protocol} . {PORT} : goto service-{name}"));
+        add(&format!("service-{name}"), &format!("meta l4proto {protocol} dnat {ip} to {choice}"));
+        addresses.push(cluster_ip.to_string());
+        ips.push(format!("{cluster_ip} . {protocol} . {PORT} : goto service-{name}"));
         if let Some(port) = service.node_port {
             let mark = format!("meta mark set meta mark or {MASQUERADE_MARK}");
             add(&format!("external-{name}"), &mark);
-            let _ = writeln!(rules, "add rule ip kube-proxy external-{name} goto service-{name}");
+            let _ = writeln!(rules, "add rule {ip} kube-proxy external-{name} goto service-{name}");
             ports.push(format!("{protocol} . {port} : goto external-{name}"));
         }
     }
     chains.push_str(&rules);
     for (map, elements) in [("cluster-ips", addresses), ("service-ips", ips), ("service-nodeports", ports)] {
         for batch in elements.chunks(BATCH) {
-            let _ = writeln!(chains, "add element ip kube-proxy {map} {{ {} }}", batch.join(", "));
+            let _ = writeln!(chains, "add element {ip} kube-proxy {map} {{ {} }}", batch.join(", "));
         }
     }
     chains
