@@ -3,7 +3,7 @@
 . tests/vm/lib.sh
 
 failed=
-for kernel in ${SKEP_VM_KERNELS:-oldest debian-13 newest}; do
+for kernel in ${SKEP_VM_KERNELS:-debian-12 debian-13 newest}; do
     vm up c --kernel "$kernel"
     step "$(on c 'uname -r')"
     vm ssh c 'install /dev/stdin /root/netns' <"$SKEP_TESTS"

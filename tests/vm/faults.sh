@@ -8,7 +8,7 @@ healthy
 
 step "a program is detached"
 on b 'rm /sys/fs/bpf/skep/b/links/host_egress_*'
-found b 'pod to outside' 'tcx egress eth1' 'skep net verify --repair'
+found b 'pod to outside' 'tc egress eth1' 'skep net verify --repair'
 on b 'skep net verify --repair --yes'
 
 step "forwarding is off"

@@ -1,15 +1,15 @@
 #!/bin/sh
-# Builds the disk of `./x vm` from Debian 13's packages. Nothing of Skep is in it.
+# Builds the disk of `./x vm` from Debian's packages. Nothing of Skep is in it.
 #
-# usage: tests/vm/image.sh DIRECTORY amd64|arm64 PUBLIC_KEY
+# usage: tests/vm/image.sh DIRECTORY amd64|arm64 bookworm|trixie PUBLIC_KEY
 #   The directory gets `disk`, and KERNEL.vmlinuz and KERNEL.initrd for each kernel.
 set -eu
 
-arch=$2
+arch=$2 suite=$3
 packages=systemd,systemd-sysv,udev,dbus,kmod,initramfs-tools,zstd,openssh-server,iproute2,procps,curl,jq,socat
 packages=$packages,containerd,runc,apparmor,ca-certificates,e2fsprogs,wireguard-tools
 disabled=containerd
-if [ "$arch" = amd64 ]; then
+if [ "$arch-$suite" = amd64-trixie ]; then
     # Firewalls and network managers are installed, but disabled.
     packages=$packages,ufw,firewalld,nftables,iptables,docker.io,docker-cli,network-manager
     disabled="$disabled ufw firewalld nftables docker docker.socket NetworkManager NetworkManager-wait-online"
@@ -40,8 +40,10 @@ configure() {
     if [ "$arch" = arm64 ]; then
         install_kernel arm64 trixie tail arm64-16k
         return
+    elif [ "$suite" = bookworm ]; then
+        install_kernel debian-12 bookworm tail cloud-amd64
+        return
     fi
-    install_kernel debian-12 bookworm tail cloud-amd64
     install_kernel oldest bookworm-backports head cloud-amd64
     install_kernel debian-13 trixie tail cloud-amd64
     install_kernel newest trixie-backports tail cloud-amd64
@@ -61,11 +63,12 @@ if [ "$1" = --configure ]; then
     exit
 fi
 
-script=$(realpath "$0") key=$3
+script=$(realpath "$0") key=$4
 mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' 'Label: Debian' | head -n 1)
 cd "$1"
 set --
 for release in trixie trixie-backports bookworm bookworm-backports; do
+    [ "$suite" = trixie ] || [ $release = bookworm ] || continue
     set -- "$@" "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $release main"
 done
 # Maintainer scripts of another architecture run under QEMU. Without systemd, nothing has registered it.
@@ -81,8 +84,8 @@ if [ "$arch" != "$(dpkg --print-architecture)" ]; then
 fi
 mmdebstrap --quiet --arch="$arch" --skip=check/qemu --variant=apt --include="$packages" --dpkgopt=force-unsafe-io \
     --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
-    --customize-hook="upload $script /image.sh" --customize-hook="chroot \"\$1\" sh /image.sh --configure $arch" \
-    trixie root "$@"
+    --customize-hook="upload $script /image.sh" --customize-hook="chroot \"\$1\" sh /image.sh --configure $arch $suite" \
+    "$suite" root "$@"
 mv root/kernels/* .
 install -D --mode=600 "$key" root/root/.ssh/authorized_keys
 # The machines reach only each other and their router.

@@ -1,15 +1,8 @@
-# A cluster of three kernels, and one that is too old.
+# A cluster of three kernels.
 . tests/vm/lib.sh
 cluster
 
-step "Debian 12's kernel is refused for what it lacks"
-vm up c --kernel debian-12
-install_package c
-refused c 'skep install server --dry-run' 'lacks tcx'
-
 step "the newest kernel joins"
-on c sync
-vm down c --keep-disks
 vm up c --kernel newest
 join c
 healthy a b c

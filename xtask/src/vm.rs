@@ -25,8 +25,19 @@ const NETNS: &str = "skep-vm";
 /// The switches, with the router's address on each. `lan` is the cluster's network.
 const SWITCHES: [(&str, &str); 2] = [("ssh", "203.0.113.1/24"), ("lan", "192.0.2.1/24")];
 /// The scripts in `tests/vm`, in the order in which they run.
-const SCENARIOS: [&str; 10] =
-    ["kernels", "datapath", "arm64", "faults", "firewalls", "interfaces", "encryption", "life", "upgrade", "uninstall"];
+const SCENARIOS: [&str; 11] = [
+    "debian-12",
+    "kernels",
+    "datapath",
+    "arm64",
+    "faults",
+    "firewalls",
+    "interfaces",
+    "encryption",
+    "life",
+    "upgrade",
+    "uninstall",
+];
 
 const EXAMPLES: &str = "\
 Examples:
@@ -105,8 +116,8 @@ fn key() -> PathBuf {
 }
 
 /// Returns the directory with the base disk and the kernels, and builds it if necessary.
-fn ensure_image(arch: Arch) -> Result<PathBuf> {
-    let dir = paths::cache().join("vm").join(arch.name());
+fn ensure_image(arch: Arch, release: &str) -> Result<PathBuf> {
+    let dir = paths::cache().join("vm").join(format!("{release}-{}", arch.name()));
     let (script, stamp) = (paths::root().join("tests/vm/image.sh"), dir.join("image.sh"));
     // Scenarios boot machines at the same time.
     let lock = fs::File::open(key())?;
@@ -114,7 +125,7 @@ fn ensure_image(arch: Arch) -> Result<PathBuf> {
     if fs::read(&stamp).ok() != Some(fs::read(&script)?) {
         renew(&dir)?;
         let mut build = Command::new("unshare");
-        build.arg("--mount").args([&script, &dir]).arg(arch.name()).arg(key().with_extension("pub"));
+        build.arg("--mount").args([&script, &dir]).args([arch.name(), release]).arg(key().with_extension("pub"));
         step("build the machines' disk", || shell::run(&mut build))?;
         fs::copy(&script, stamp)?;
     }

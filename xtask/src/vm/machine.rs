@@ -29,7 +29,7 @@ pub(super) enum Machine {
 
 #[derive(Clone, Copy, ValueEnum)]
 pub(super) enum Kernel {
-    /// Debian 12's, which Skep refuses.
+    /// Debian 12's, the oldest that is supported. A new disk has Debian 12 too.
     #[value(name = "debian-12")]
     Debian12,
     /// The oldest in Debian 12's backports.
@@ -51,7 +51,7 @@ impl Machine {
         }
         let (name, host, netns) = (name(&self), self as u8, Netns::existing(NETNS));
         let arch = if matches!(kernel, Kernel::Arm64) { Arch::Arm64 } else { Arch::Amd64 };
-        let image = ensure_image(arch)?;
+        let image = ensure_image(arch, if matches!(kernel, Kernel::Debian12) { "bookworm" } else { "trixie" })?;
         say(&format!("booting {name}; its console is in {}", self.file("console").display()));
         if !self.file("disk").exists() {
             shell::run(Command::new("cp").arg("--reflink=auto").arg(image.join("disk")).arg(self.file("disk")))?;
