@@ -9,7 +9,7 @@ on c 'kubectl apply -f echo.yaml; kubectl rollout status deployment/echo --timeo
 healthy c
 
 step "no request fails during a rollout and a restart of the daemon"
-on c 'kubectl run load --image=skep-echo:v1 -- load --target echo:80 --rate 5 --timeout-ms 30000 --progress'
+on c 'kubectl run load --image=skep-echo:v1 -- load --target "\$(ECHO_SERVICE_HOST):80" --rate 5 --timeout-ms 30000 --progress'
 eventually on c 'kubectl logs load | grep requests'
 on c 'kubectl rollout restart deployment/echo; kubectl rollout status deployment/echo --timeout=10m'
 on c 'systemctl restart skep-node'

@@ -38,13 +38,16 @@ impl Stage {
     fn on(cluster: Cluster) -> Self {
         let mut model = PolicyModel::new([]).with_failsafe(vec![FAILSAFE[2]]);
         model.set_complete();
-        for (node, pod) in cluster.nodes.iter().map(|node| (&node.spec.name, &node.pods[0])) {
-            let ips = pod.addresses.map(|address| json!({"ip": address}));
-            model.upsert_pod(
-                &from_value(json!({"metadata": {"namespace": node, "name": "p"}, "status": {"podIPs": ips}})).unwrap(),
-            );
+        for node in &cluster.nodes {
+            for (pod, name) in node.pods.iter().zip(["p", "q"]) {
+                let ips = pod.addresses.map(|address| json!({"ip": address}));
+                let metadata = json!({"namespace": node.spec.name, "name": name});
+                model.upsert_pod(&from_value(json!({"metadata": metadata, "status": {"podIPs": ips}})).unwrap());
+                if node.spec.name == "node1" {
+                    pod.addresses.into_iter().for_each(|address| model.attach(address, "node1", name));
+                }
+            }
         }
-        cluster.pod(0, 0).addresses.into_iter().for_each(|address| model.attach(address, "node1", "p"));
         let ports = [OPEN, CLOSED].into_iter().chain(FAILSAFE);
         let servers = ports.map(|port| Server::start_dual(&cluster.nodes[0].netns, "node", port)).collect();
         Self { model, _servers: servers, cluster }
