@@ -24,7 +24,9 @@ pub fn global(_: TokenStream, item: TokenStream) -> TokenStream {
                 let lift = quote!(if #name.is_null() { return core::mem::zeroed() } else { &#mutability *#name });
                 (quote!(*#kind #elem), quote!(#name), lift)
             }
-            ty if is(ty, "Skb") => (quote!(*mut aya_ebpf::bindings::__sk_buff), quote!(#name.raw()), quote!(Skb::new(#name))),
+            ty if is(ty, "Skb") => {
+                (quote!(*mut aya_ebpf::bindings::__sk_buff), quote!(#name.raw()), quote!(Skb::new(#name)))
+            }
             ty => (quote!(#ty), quote!(#name), quote!(#name)),
         };
         names.push(name);
