@@ -35,8 +35,8 @@ fn maps_are_listed_with_their_use() {
     let rows = world.datapath().inspect().maps().unwrap();
     let endpoints = rows.iter().find(|row| row.name == "ENDPOINTS").unwrap();
     assert_eq!((endpoints.entries, endpoints.kind), (Some(2), "hash"));
-    // Some maps allocate memory only with their elements.
-    let allocated = |row: &&skep_bpf::MapRow| row.name != "SOCK_ORIGIN" && row.kind != "lpm_trie";
+    // Some maps allocate memory only with their elements, and Linux 6.1 reports none for rings.
+    let allocated = |row: &&skep_bpf::MapRow| row.name != "SOCK_ORIGIN" && !matches!(row.kind, "lpm_trie" | "ringbuf");
     assert!(rows.iter().filter(allocated).all(|row| row.memory_bytes > 0), "{rows:?}");
     let pods: Vec<String> = world.datapath().inspect().endpoints().unwrap().into_iter().map(|row| row.pod).collect();
     assert_eq!(pods, ["test/pod0", "test/pod1"]);
