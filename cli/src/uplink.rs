@@ -60,7 +60,12 @@ pub(crate) async fn renumbered(link: &str, own: IpAddr) -> Result<IpAddr> {
     let uplinks = skep_cni::Uplinks::watch(None, vec![link.to_owned()]).await.context("watch the node's address")?;
     let mut seen = uplinks.subscribe();
     loop {
-        let addresses: Vec<IpAddr> = seen.borrow_and_update().iter().flat_map(|link| link.addresses.clone()).collect();
+        let addresses: Vec<IpAddr> = seen
+            .borrow_and_update()
+            .iter()
+            .filter(|link| !link.is_secondary)
+            .flat_map(|link| link.addresses.clone())
+            .collect();
         if let Some(new) =
             addresses.iter().find(|new| new.is_ipv4() == own.is_ipv4()).filter(|_| !addresses.contains(&own))
         {

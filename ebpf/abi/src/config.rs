@@ -25,12 +25,17 @@ pub const CONFIG_MIXED_ROUTING: u32 = 1 << 7;
 const NODE_POLICY_SHIFT: u32 = 8;
 /// Mask of [`Config::flags`]: the directions in which NodeNetworkPolicies select the node.
 pub const CONFIG_NODE_POLICY: u32 = (EP_INGRESS | EP_EGRESS) << NODE_POLICY_SHIFT;
+/// Flag of [`Config::flags`]: routing rules or routes of the administrator may apply to packets for
+/// pods, so these need a route lookup too.
+pub const CONFIG_CUSTOM_ROUTING: u32 = 1 << 10;
 
 /// Value of `NODE_ADDRS`: one of the node's own addresses.
 pub const NODE_OWN: u32 = 0;
 /// Value of `NODE_ADDRS`: the address of a local pod managed by another CNI. The host stack routes
 /// to it.
 pub const NODE_POD: u32 = 1;
+/// Value of `NODE_ADDRS`: an address of a [secondary interface](Link::is_secondary).
+pub const NODE_SECONDARY: u32 = 2;
 
 /// The one row of `CONFIG`.
 #[repr(C)]
@@ -65,6 +70,10 @@ pub struct Config {
     pub ct_rows: u32,
     /// Idle timeouts of connections.
     pub ct_timeouts: CtTimeouts,
+    /// Id of the cgroup that contains all pods; 0 if another CNI manages them.
+    pub pods_cgroup: u64,
+    /// The first and last port of the host's `ip_local_port_range`, host order.
+    pub ephemeral_ports: [u32; 2],
 }
 
 impl Config {
@@ -90,6 +99,10 @@ pub struct Link {
     pub v6: Ip,
     /// Next hop of its IPv6 default route; unspecified if it has none.
     pub gateway_v6: Ip,
+    /// 1 if the interface is not in `--interface`. It then has no Services and no host firewall.
+    pub is_secondary: u32,
+    /// Zero.
+    pub pad: u32,
 }
 
 impl Link {

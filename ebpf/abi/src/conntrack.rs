@@ -78,8 +78,8 @@ named_byte! {
     CtKind {
         /// The packet has no connection.
         NONE = 0 "none",
-        /// A policy selects one of its ends.
-        POLICY = 1 "policy",
+        /// It is not translated. A policy selects one of its ends, or masquerading must spare it.
+        PLAIN = 1 "plain",
         /// Direct server return: its packets go unchanged to the backend's node.
         DSR = 2 "dsr",
         /// Its destination is a Service.
@@ -222,7 +222,7 @@ pub struct CtRow {
     pub original: Tuple,
     /// [`CT_ALLOWED`] or [`CT_DENIED`], below a stamp of the policy's generation; 0 is none.
     pub verdict: u32,
-    /// The last known row of the backend in `BACKENDS`.
+    /// The last known row of the backend in `BACKENDS`. For masquerading, the outgoing interface.
     pub backend: u32,
     /// The high half of the client's and the server's last acknowledgement number, with the lowest
     /// bit set; 0 if it is unknown.

@@ -41,6 +41,6 @@ pub struct PodNetns {
     /// Endpoint id.
     pub endpoint: u32,
     /// 1 if the socket hooks leave all of the pod's sockets to `pod_egress`; 0 if only
-    /// connected UDP sockets (ADR 298).
+    /// UDP sockets (ADR 298).
     pub is_per_packet: u32,
 }

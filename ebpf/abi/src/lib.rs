@@ -33,8 +33,9 @@ pub use announce::{Announced, AnnouncedKey, Egress};
 pub use balance::{Attempt, BackendKey};
 pub use capture::{Capture, PacketHeader, SNAP_LEN_MAX, Stage, TcProgram};
 pub use config::{
-    CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_FOLLOWED, CONFIG_FOREIGN, CONFIG_MASQUERADE,
-    CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, CONFIG_WATCHED, Config, Link, NODE_OWN, NODE_POD,
+    CONFIG_CUSTOM_ROUTING, CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_FOLLOWED, CONFIG_FOREIGN,
+    CONFIG_MASQUERADE, CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, CONFIG_WATCHED, Config, Link, NODE_OWN, NODE_POD,
+    NODE_SECONDARY,
 };
 pub use conntrack::{
     CT_ALLOWED, CT_BY_SERVER, CT_CHAINED, CT_CHARGED, CT_COUNTED, CT_COUNTERS, CT_DENIED, CT_ENDED, CT_ONE_WAY,
@@ -121,8 +122,8 @@ layout! {
     SockOrigin = 44,
     UdpOriginKey = 32,
     Origin = 24,
-    Config = 200,
-    Link = 48,
+    Config = 216,
+    Link = 56,
     RouteKey = 40,
     RoutePrefix = 44,
     Counter = 16,

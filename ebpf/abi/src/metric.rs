@@ -18,13 +18,13 @@ pub enum Metric {
     DropNotUnicast = 6,
     /// No SNAT port was free for a flow that leaves the cluster.
     DropNatPorts = 7,
-    /// A packet that leaves the cluster has no ports that could be translated.
+    /// A packet cannot be masqueraded: it is DCCP, UDP-Lite, or ICMP other than echoes and errors.
     DropNatProtocol = 8,
     /// The client is not in `loadBalancerSourceRanges`.
     DropSource = 10,
     /// All backends are on other nodes, and the traffic policy is `Local`.
     DropNoLocalBackend = 11,
-    /// There is no route to a backend on another node.
+    /// There is no route to a backend on another node, or back to its client.
     DropNoRoute = 12,
     /// A pod has an egress IP, but no gateway node with that IP is reachable.
     DropNoGateway = 13,

@@ -28,30 +28,33 @@ pub struct SockOrigin {
     pub row: u32,
 }
 
-/// Key of `UDP_ORIGIN`. An unconnected socket may talk to several services and backends.
+/// Key of `UDP_ORIGIN`. An unconnected socket may talk to several services. Each of its earlier
+/// translations has two entries, which lead from the backend to the frontend and back.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct UdpOriginKey {
     /// Socket cookie.
     pub cookie: u64,
-    /// Address of the backend.
-    pub backend: Ip,
-    /// Port of the backend.
+    /// Address of the backend or the frontend.
+    pub addr: Ip,
+    /// Its port.
     pub port: Be16,
+    /// 1 for the frontend.
+    pub is_frontend: u16,
     /// Zero.
-    pub pad: [u8; 6],
+    pub pad: u32,
 }
 
-/// Value of `UDP_ORIGIN`.
+/// Value of `UDP_ORIGIN`: the other side of the translation.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
-    /// Address before the translation.
+    /// The address.
     pub addr: Ip,
-    /// Port before the translation.
+    /// The port; never 0.
     pub port: Be16,
     /// Zero.
-    pub pad: [u8; 2],
-    /// The service.
-    pub service: u32,
+    pub pad: u16,
+    /// The last known row of the backend.
+    pub row: u32,
 }

@@ -6,6 +6,8 @@ use crate::{Be16, Ip};
 pub const SCOPE_EXTERNAL: u8 = 0;
 /// Scope of callers inside the cluster (internal traffic policy).
 pub const SCOPE_INTERNAL: u8 = 1;
+/// Scope of [`SvcKey::external_address`].
+const SCOPE_TRANSIT: u8 = 2;
 
 /// Flag of [`Svc::flags`]: the frontend is a node port.
 pub const SVC_NODE_PORT: u32 = 1 << 0;
@@ -69,6 +71,13 @@ impl SvcKey {
     #[inline(always)]
     pub const fn address(addr: Ip) -> Self {
         Self { addr, port: Be16::new(0), proto: 0, scope: SCOPE_EXTERNAL }
+    }
+
+    /// The same for an external IP or a load balancer's address. Its other ports may belong to
+    /// another host, so only packets from outside that the node would forward are rejected.
+    #[inline(always)]
+    pub const fn external_address(addr: Ip) -> Self {
+        Self { scope: SCOPE_TRANSIT, ..Self::address(addr) }
     }
 }
 

@@ -119,6 +119,16 @@ impl Flow {
         self.tcp_flags != 0 && !self.opens
     }
 
+    /// Whether its protocol is tracked by addresses alone, as GRE and ESP are. DCCP and UDP-Lite
+    /// are not, because their checksums cover the addresses.
+    #[inline(always)]
+    pub fn is_generic(&self) -> bool {
+        const DCCP: u8 = 33;
+        const UDP_LITE: u8 = 136;
+        self.transport == Transport::Portless
+            && !matches!(self.tuple.proto, PROTO_ICMP | PROTO_ICMPV6 | DCCP | UDP_LITE)
+    }
+
     #[inline(always)]
     const fn set_ports(&mut self, ports: u32) {
         (self.tuple.src_port, self.tuple.dst_port) = (Be16::from_ne(ports), Be16::from_ne(ports >> 16));

@@ -36,7 +36,7 @@ pub use maglev::{flow_hash, hashed_port, is_hashed, socket_hash};
 pub use neighbour::{ON_LINK_HOPS, Solicitation};
 pub use packet::{ETH_LEN, IpHeader, Malformed, Packet, Part, V4_LEN, V6_LEN};
 pub use policy::{End, Policies, Search, Verdict, allows, denied, evaluate, evaluate_direction};
-pub use port::{PORT_TRIES, snat_port};
+pub use port::{PORT_TRIES, UNPRIVILEGED, may_keep_port, snat_port, snat_range};
 pub use reply::{Cause, REPLY_MAX, REPLY_MIN, Reply, refusal};
 pub use rewrite::{PacketMut, has_partial_checksum, is_common, rewrite, rewrite_rare, set_hops};
 pub use sctp::crc32c_multiply;

@@ -66,6 +66,8 @@ pub struct IpHeader {
     pub(crate) hop_word: u32,
     /// [`skep_abi::FragmentKey::id`]; only set for fragments.
     pub id: u32,
+    /// The first word of the header, which has the type of service or the flow information.
+    first_word: u32,
     /// Bytes from the transport header on, as the header claims. Meaningless with BIG TCP.
     pub payload_len: u16,
     /// Whether it is IPv4.
@@ -121,6 +123,12 @@ impl IpHeader {
         if self.v4 { ttl } else { hop_limit }
     }
 
+    /// The type of service, or the traffic class and flow label, as `bpf_fib_lookup` takes them.
+    #[inline(always)]
+    pub const fn flow_info(&self) -> u32 {
+        if self.v4 { self.first_word >> 8 & 0xfc } else { self.first_word & !0xf0 }
+    }
+
     /// Bytes of the options or extension headers.
     #[inline(always)]
     pub const fn options_len(&self) -> usize {
@@ -130,6 +138,7 @@ impl IpHeader {
     #[inline(always)]
     pub(crate) fn read_v4<P: Packet + ?Sized>(&mut self, packet: &P, at: usize) -> Result<(), Malformed> {
         let [first, fragment, hop_word, src, dst] = packet.words(at).ok_or(Malformed)?;
+        self.first_word = first;
         let (first, fragment) = (u32::from_be(first), u32::from_be(fragment));
         if !(0x45..=0x4f).contains(&(first >> 24)) {
             return Err(Malformed);
@@ -158,7 +167,7 @@ impl IpHeader {
         }
         (self.v4, self.hop_word, self.proto) = (false, hop_word, hop_word.to_ne_bytes()[2]);
         (self.l4, self.payload_len) = (at + V6_LEN, (u32::from_be(hop_word) >> 16) as u16);
-        (self.unfragmented, self.part) = (true, Part::Whole);
+        (self.unfragmented, self.part, self.first_word) = (true, Part::Whole, first);
         if is_extension(self.proto) { self.skip_extensions(packet) } else { Ok(()) }
     }
 

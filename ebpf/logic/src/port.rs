@@ -1,6 +1,6 @@
 //! The source ports that a new connection tries (ADR 222).
 
-use skep_abi::{Be16, Config, SCOPE_EXTERNAL, SvcKey, Tuple};
+use skep_abi::{Be16, Config, CtKind, SCOPE_EXTERNAL, SvcKey, Tuple};
 
 use crate::maglev::{flow_hash, scale};
 
@@ -11,20 +11,61 @@ pub const PORT_TRIES: u32 = 32;
 const TRIES_COMMON: u32 = 24;
 /// A source can use one port in each group of this size in the reserve.
 const GROUP_BITS: u32 = 4;
+/// Keeps the reserve of the default range above the ephemeral ports of Linux.
+const GROUPS_MAX: u32 = 256;
 /// Smaller ranges have no reserve.
 const RESERVE_SPAN_MIN: u32 = 1_024;
+/// Lower ports are privileged. Some servers, such as NFS, accept no others.
+pub const UNPRIVILEGED: u16 = 1_024;
+/// The ports for flows that are not masqueraded, if the SNAT range has them all. They are below
+/// node ports and ephemeral ports, because not all direct flows to a backend pass a program.
+const SERVICE_PORTS: (u16, u16) = (11_000, 29_999);
 
-/// The port of the SNAT range for an attempt. For a client of a Service, the first is always the
-/// same, so that a connection whose entry is gone gets it again.
-///
-/// The last eighth of the range is a reserve, which keeps one source from taking all ports towards
-/// a destination. Two sources have the same port in about every sixteenth of its groups.
+/// The first and last port from which a connection of an unprivileged client gets its own.
 #[inline(always)]
-pub fn snat_port(config: &Config, client: &Tuple, is_for_service: bool, attempt: u32, random: u32) -> Be16 {
+pub fn snat_range(config: &Config, kind: CtKind) -> (u16, u16) {
+    let (first, last) = (config.nat_port_min, config.nat_port_max);
+    let is_narrowed = kind != CtKind::MASQUERADE && first <= SERVICE_PORTS.0 && SERVICE_PORTS.1 <= last;
+    if is_narrowed { SERVICE_PORTS } else { (first, last) }
+}
+
+/// Whether a masqueraded connection may keep its client's port. A client that `is_busy` with many
+/// connections must leave the reserve alone.
+#[inline(always)]
+pub fn may_keep_port(config: &Config, port: u16, is_busy: bool) -> bool {
+    let (first, last) = (config.nat_port_min, config.nat_port_max);
+    port < UNPRIVILEGED
+        || (first <= port && port <= last && (!is_busy || u32::from(port - first) < divide(first, last).0))
+}
+
+/// The number of common ports in a range, and of groups in the reserve after them.
+#[inline(always)]
+fn divide(first: u16, last: u16) -> (u32, u32) {
+    let span = u32::from(last.saturating_sub(first)) + 1;
+    let groups = if span < RESERVE_SPAN_MIN { 0 } else { (span >> (3 + GROUP_BITS)).min(GROUPS_MAX) };
+    (span - (groups << GROUP_BITS), groups)
+}
+
+/// The source port for an attempt. For a client of a Service, the first is always the same, so that
+/// a connection whose entry is gone gets it again.
+///
+/// A privileged port stays in its class, as in netfilter's `nf_nat_l4proto_unique_tuple`. Only a
+/// Service's clients leave the class when it is full.
+///
+/// The end of the range is a reserve, which keeps one source from taking all ports towards a
+/// destination. Two sources have the same port in about every sixteenth of its groups.
+#[inline(always)]
+pub fn snat_port(config: &Config, client: &Tuple, kind: CtKind, attempt: u32, random: u32) -> Be16 {
     const FACTOR: u32 = 0x9e37_79b1;
-    let span = u32::from(config.nat_port_max.saturating_sub(config.nat_port_min)) + 1;
-    let groups = if span < RESERVE_SPAN_MIN { 0 } else { span >> (3 + GROUP_BITS) };
-    let common = span - (groups << GROUP_BITS);
+    let is_for_service = kind == CtKind::SERVICE;
+    // The identifier of an echo has no class.
+    let has_class = client.dst_port.get() != 0 && (!is_for_service || attempt < TRIES_COMMON / 2);
+    let (first, last) = match client.src_port.get() {
+        ..512 if has_class => (1, 511),
+        ..UNPRIVILEGED if has_class => (600, UNPRIVILEGED - 1),
+        _ => snat_range(config, kind),
+    };
+    let (common, groups) = divide(first, last);
     let offset = if attempt == 0 && is_for_service {
         let to = SvcKey { addr: client.dst, port: client.dst_port, proto: client.proto, scope: SCOPE_EXTERNAL };
         // Linux connects from even ports. The range is larger, so a client's ports do not collide.
@@ -37,7 +78,7 @@ pub fn snat_port(config: &Config, client: &Tuple, is_for_service: bool, attempt:
         let mixed = (a ^ b ^ c ^ d ^ group.wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
         common + (group << GROUP_BITS) + ((mixed ^ mixed >> 16).wrapping_mul(FACTOR) >> (32 - GROUP_BITS))
     };
-    Be16::new(config.nat_port_min.wrapping_add(offset as u16))
+    Be16::new(first.wrapping_add(offset as u16))
 }
 
 #[cfg(test)]
@@ -53,7 +94,8 @@ mod tests {
     fn port(host: u8, own: u16, is_for_service: bool, attempt: u32, random: u32) -> u16 {
         let config = Config { nat_port_min: 11_000, nat_port_max: 29_999, ..Config::default() };
         let client = Tuple { src: Ip4([10, 42, 0, host]).into(), src_port: Be16::new(own), ..Tuple::default() };
-        let port = snat_port(&config, &client, is_for_service, attempt, random).get();
+        let kind = if is_for_service { CtKind::SERVICE } else { CtKind::MASQUERADE };
+        let port = snat_port(&config, &client, kind, attempt, random).get();
         assert!((11_000..=29_999).contains(&port));
         port
     }
@@ -66,8 +108,10 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_does_not_choose_the_nodes_port() {
-        assert_eq!(port(1, 40_000, false, 0, 7 << 20), port(2, 12_345, false, 0, 7 << 20));
+    fn only_a_busy_pod_loses_its_port_in_the_reserve() {
+        let config = Config { nat_port_min: 1_024, nat_port_max: u16::MAX, ..Config::default() };
+        assert!((1..=u16::MAX).all(|port| may_keep_port(&config, port, false)));
+        assert_eq!((1..=u16::MAX).find(|port| !may_keep_port(&config, *port, true)), Some(61_440));
     }
 
     #[test]

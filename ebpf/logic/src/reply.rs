@@ -1,4 +1,4 @@
-//! Rejections: the TCP RST or ICMP error that a host sends if nothing listens at a port.
+//! Rejections: the TCP RST or ICMP error that a host or a router sends.
 
 use skep_abi::{PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP};
 
@@ -30,13 +30,36 @@ pub struct Reply {
     pub len: u32,
 }
 
-/// Why an ICMP error is sent.
+/// Why a packet is rejected: one of the constants, or else the MTU that it exceeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cause {
-    /// Nothing listens at the port. For TCP, a RST is sent instead.
-    Port,
-    /// The packet is larger than this MTU.
-    TooBig(u16),
+pub struct Cause(pub u16);
+
+impl Cause {
+    /// Nothing listens at the port. TCP gets a RST.
+    pub const PORT: Self = Self(0);
+    /// The TTL has expired.
+    pub const EXPIRED: Self = Self(1);
+    /// There is no route.
+    pub const NO_ROUTE: Self = Self(2);
+    /// The route is of the type `unreachable`.
+    pub const UNREACHABLE: Self = Self(3);
+    /// The route is of the type `prohibit`.
+    pub const PROHIBITED: Self = Self(4);
+
+    /// The ICMP header that Linux sends, without its checksum. The verifier would check the rest of
+    /// the reply once for each branch, so types and codes are bytes of a word.
+    #[inline(always)]
+    fn header(self, v4: bool) -> [u8; ICMP_LEN] {
+        const TOO_BIG: u16 = 5;
+        let tables = if v4 {
+            [[3, 11, 3, 3, 3, 3, 0, 0], [3, 0, 0, 1, 13, 4, 0, 0]]
+        } else {
+            [[1, 3, 1, 1, 1, 2, 0, 0], [4, 0, 0, 0, 1, 0, 0, 0]]
+        };
+        let [kind, code] = tables.map(|table| (u64::from_le_bytes(table) >> (8 * self.0.min(TOO_BIG))) as u8);
+        let [high, low] = if self.0 < TOO_BIG { 0 } else { self.0 }.to_be_bytes();
+        [kind, code, 0, 0, 0, 0, high, low]
+    }
 }
 
 /// Makes the reply to a rejected packet, in place, because programs have little stack.
@@ -59,11 +82,10 @@ pub fn refusal<P: Packet + ?Sized>(
     if !(packet.read(6, &mut head[..6]) && packet.read(0, &mut head[6..12]) && packet.read(12, &mut head[12..14])) {
         return Err(Malformed);
     }
-    let mtu = if let Cause::TooBig(mtu) = cause { mtu } else { 0 };
-    match (cause, ip.proto) {
-        (Cause::Port, PROTO_TCP) => reset(packet, ip, reply),
-        (_, PROTO_TCP | PROTO_UDP | PROTO_SCTP) if ip.v4 => error_v4(packet, ip, mtu, reply),
-        (_, PROTO_TCP | PROTO_UDP | PROTO_SCTP) => error_v6(packet, ip, mtu, reply),
+    match ip.proto {
+        PROTO_TCP if cause == Cause::PORT => reset(packet, ip, reply),
+        PROTO_TCP | PROTO_UDP | PROTO_SCTP if ip.v4 => error_v4(packet, ip, cause, reply),
+        PROTO_TCP | PROTO_UDP | PROTO_SCTP => error_v6(packet, ip, cause, reply),
         _ => Ok(()),
     }
 }
@@ -109,13 +131,12 @@ fn segment<const AT: usize>(ip: &IpHeader, words: [[u8; 4]; 3], flags: u8, reply
     put(&mut reply.bytes, AT + 16, &checksum(covered));
 }
 
-/// RFC 792; with an `mtu` of 0, it is a port unreachable error.
+/// RFC 792.
 #[inline(never)]
-fn error_v4<P: Packet + ?Sized>(packet: &P, ip: &IpHeader, mtu: u16, reply: &mut Reply) -> Result<(), Malformed> {
+fn error_v4<P: Packet + ?Sized>(packet: &P, ip: &IpHeader, cause: Cause, reply: &mut Reply) -> Result<(), Malformed> {
     const ICMP: usize = ETH_LEN + V4_LEN;
     let options = ip.l4 - ETH_LEN - V4_LEN;
-    let [high, low] = mtu.to_be_bytes();
-    put(&mut reply.bytes, ICMP, &[3, if mtu == 0 { 3 } else { 4 }, 0, 0, 0, 0, high, low]);
+    put(&mut reply.bytes, ICMP, &cause.header(true));
     let quoted = V4_QUOTE + options;
     let covered = quote::<_, { V4_QUOTE + OPTIONS_MAX }>(packet, &mut reply.bytes, ICMP + ICMP_LEN, quoted)?
         + sum::<ICMP_LEN, _>(&reply.bytes, ICMP);
@@ -126,17 +147,15 @@ fn error_v4<P: Packet + ?Sized>(packet: &P, ip: &IpHeader, mtu: u16, reply: &mut
     Ok(())
 }
 
-/// RFC 4443, as [`error_v4`].
+/// RFC 4443.
 #[inline(never)]
-fn error_v6<P: Packet + ?Sized>(packet: &P, ip: &IpHeader, mtu: u16, reply: &mut Reply) -> Result<(), Malformed> {
+fn error_v6<P: Packet + ?Sized>(packet: &P, ip: &IpHeader, cause: Cause, reply: &mut Reply) -> Result<(), Malformed> {
     const ICMP: usize = ETH_LEN + V6_LEN;
     let extensions = ip.l4 - ETH_LEN - V6_LEN;
     if extensions > EXTENSIONS_MAX {
         return Ok(());
     }
-    let [high, low] = mtu.to_be_bytes();
-    let (kind, code) = if mtu == 0 { (1, 4) } else { (2, 0) };
-    put(&mut reply.bytes, ICMP, &[kind, code, 0, 0, 0, 0, high, low]);
+    put(&mut reply.bytes, ICMP, &cause.header(false));
     let quoted = V6_QUOTE + extensions;
     let len = ICMP_LEN + quoted;
     let covered = quote::<_, { V6_QUOTE + EXTENSIONS_MAX }>(packet, &mut reply.bytes, ICMP + ICMP_LEN, quoted)?

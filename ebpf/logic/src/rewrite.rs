@@ -73,7 +73,7 @@ pub fn rewrite<P: PacketMut + ?Sized>(
     Ok(())
 }
 
-/// As [`rewrite`], for later fragments, SCTP and ICMP. `multiply` is [`crate::crc32c_multiply`].
+/// As [`rewrite`], for later fragments and other protocols. `multiply` is [`crate::crc32c_multiply`].
 ///
 /// # Errors
 /// The packet is cut short, or is the first fragment of an SCTP packet whose ports change.
@@ -93,9 +93,9 @@ pub fn rewrite_rare<P: PacketMut + ?Sized>(
     }
     match ip.proto {
         _ if ip.part == Part::Later => {}
-        PROTO_SCTP if flow.tuple.ports() == to.ports() => {}
-        PROTO_SCTP => set_sctp_ports(packet, ip, to.ports(), multiply)?,
         _ if flow.transport == Transport::Error => rewrite_quote(packet, ip, flow, to)?,
+        _ if flow.tuple.ports() == to.ports() => {}
+        PROTO_SCTP => set_sctp_ports(packet, ip, to.ports(), multiply)?,
         _ => set_icmp_ports(packet, ip, ip.l4, to)?,
     }
     flow.tuple.set(to);
@@ -174,7 +174,7 @@ fn rewrite_quote<P: PacketMut + ?Sized>(
         packet.write(at, &to.dst.words(), false)?;
         packet.write(at + 16, &to.src.words(), false)?;
     }
-    set_icmp_ports(packet, ip, flow.quoted.l4, to)
+    if flow.tuple.ports() == to.ports() { Ok(()) } else { set_icmp_ports(packet, ip, flow.quoted.l4, to) }
 }
 
 /// Sets the identifier of an echo, or the quoted ports, whose header is at `l4`.

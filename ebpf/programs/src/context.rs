@@ -50,6 +50,11 @@ pub struct Context {
     pub now: u32,
     pub conn: Connection,
 
+    // From `translate`.
+    pub is_rewritten: bool,
+    /// The tuple that the packet arrived with, if it is rewritten.
+    pub arrived: Tuple,
+
     // Scratch space of single stages.
     pub route: Route,
     pub frontend: SvcKey,
@@ -86,6 +91,7 @@ impl Context {
         // SAFETY: by the caller.
         let (cx, config) = (unsafe { &mut *CONTEXT.get_ptr_mut(row)? }, config()?);
         (cx.counted, cx.flags, cx.overlay, cx.service, cx.hook) = (0, config.flags, config.overlay, 0, hook);
+        cx.is_rewritten = false;
         cx.conn.clear();
         clear_endpoint(&mut cx.src);
         Some(program(cx))

@@ -19,6 +19,10 @@ impl Stop {
     pub const REDIRECT: Self = Self(NonZeroU32::new(257).unwrap());
     /// It is discarded, and has been counted.
     pub const CONSUMED: Self = Self(NonZeroU32::new(258).unwrap());
+    /// Its TTL has expired. Unless a hook answers it, this is like [`Stop::PASS`].
+    pub const EXPIRED: Self = Self(NonZeroU32::new(259).unwrap());
+    /// Its route lookup has failed, and the host stack would refuse its source address.
+    pub const UNROUTED: Self = Self(NonZeroU32::new(260).unwrap());
 
     /// The number of the drop reason.
     #[inline(always)]

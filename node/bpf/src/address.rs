@@ -1,10 +1,14 @@
 //! External interfaces and node addresses.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 
-use skep_abi::{NODE_OWN, NODE_POD};
+use skep_abi::{Ip, NODE_OWN, NODE_POD, NODE_SECONDARY};
 
 use crate::{Datapath, Error, LinkSpec, attach, uplink};
+
+/// Addresses of secondary interfaces in `NODE_ADDRS`. Masquerading to further ones is only slower.
+const SECONDARY_MAX: usize = 512;
 
 impl Datapath {
     /// Sets the external interfaces. Call it in the node's network namespace.
@@ -14,24 +18,29 @@ impl Datapath {
     /// still configured, and the call can be retried.
     pub fn sync_links(&self, links: &[LinkSpec]) -> Result<(), Error> {
         let mut state = self.state();
-        state.links = links.to_vec();
         let inspector = self.inspect();
         let table = &inspector.maps.links;
-        let mut outcome = Ok(());
-        for link in links {
-            // The programs need the interface's addresses from the first packet on.
-            outcome = outcome.and(table.put(&link.ifindex, &uplink::row(&state.config, link)));
-        }
-        // During a migration, interfaces keep the programs of the earlier version.
-        if state.migration.is_none() {
-            outcome = outcome.and(self.attach_points.attach_uplinks(&self.pins, &state));
-        }
         let is_served = |ifindex: u32| links.iter().any(|link| link.ifindex == ifindex);
         attach::retain_uplinks(&self.pins, is_served)?;
         for (ifindex, _) in table.dump()? {
             if !is_served(ifindex) {
                 table.delete(&ifindex)?;
             }
+        }
+        let mut outcome = Ok(());
+        state.links.clear();
+        for link in links {
+            // The programs need the interface's row from the first packet on.
+            let written = table.put(&link.ifindex, &uplink::row(&state.config, link));
+            state.links.extend(written.is_ok().then(|| link.clone()));
+            outcome = outcome.and(uplink::tolerate(link, written));
+        }
+        let secondary = links.iter().filter(|link| link.is_secondary).flat_map(|link| link.addresses.iter().copied());
+        outcome =
+            outcome.and(self.replace_addresses(NODE_SECONDARY, &secondary.take(SECONDARY_MAX).collect::<Vec<_>>()));
+        // During a migration, interfaces keep the programs of the earlier version.
+        if state.migration.is_none() {
+            outcome = outcome.and(self.attach_points.attach_uplinks(&self.pins, &state));
         }
         outcome
     }
@@ -42,17 +51,20 @@ impl Datapath {
     /// A map cannot be written.
     pub fn set_node_addresses(&self, addresses: &[IpAddr]) -> Result<(), Error> {
         let _one_at_a_time = self.state();
+        self.replace_addresses(NODE_OWN, addresses)
+    }
+
+    /// Replaces the addresses of a kind. One of the node's own keeps its kind.
+    fn replace_addresses(&self, kind: u32, addresses: &[IpAddr]) -> Result<(), Error> {
         let inspector = self.inspect();
         let table = &inspector.maps.node_addresses;
-        for &address in addresses {
-            table.put(&address.into(), &NODE_OWN)?;
-        }
-        for (held, kind) in table.dump()? {
-            if kind == NODE_OWN && !addresses.contains(&held.into()) {
-                table.delete(&held)?;
+        let mut missing: HashSet<Ip> = addresses.iter().map(|&address| address.into()).collect();
+        for (address, held) in table.dump()? {
+            if (held == kind || held == NODE_OWN) && !missing.remove(&address) && held == kind {
+                table.delete(&address)?;
             }
         }
-        Ok(())
+        missing.iter().try_for_each(|address| table.put(address, &kind))
     }
 
     /// Adds (`true`) or removes addresses of pods on this node managed by another CNI.
@@ -81,10 +93,7 @@ impl Datapath {
     /// # Errors
     /// A map cannot be written.
     pub fn sync_foreign_pods(&self, addresses: &[IpAddr]) -> Result<(), Error> {
-        let held = self.inspect().maps.node_addresses.dump()?.into_iter();
-        let pods = held.filter(|(_, kind)| *kind != NODE_OWN).map(|(address, _)| IpAddr::from(address));
-        let stale = pods.filter(|address| !addresses.contains(address)).map(|address| (address, false));
-        let changes: Vec<(IpAddr, bool)> = addresses.iter().map(|&address| (address, true)).chain(stale).collect();
-        self.change_foreign_pods(&changes)
+        let _one_at_a_time = self.state();
+        self.replace_addresses(NODE_POD, addresses)
     }
 }

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::Flock;
 use skep_abi::{
-    ABI_VERSION, BACKENDS, Backend, CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_FOREIGN, CONFIG_MASQUERADE,
-    CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, CONNTRACK, Config, CtRow, EP_EGRESS, EP_INGRESS, Ip, MAGLEV, MaglevRow,
-    NAME_SERVICE, Name, NameKey, OVERLAY_VNI, PROTO_UDP, WRITES,
+    ABI_VERSION, BACKENDS, Backend, CONFIG_CUSTOM_ROUTING, CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_ENCRYPTED,
+    CONFIG_FOREIGN, CONFIG_MASQUERADE, CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, CONNTRACK, Config, CtRow, EP_EGRESS,
+    EP_INGRESS, Ip, MAGLEV, MaglevRow, NAME_SERVICE, Name, NameKey, OVERLAY_VNI, PROTO_UDP, WRITES,
 };
 use skep_netmodel::{Change, RemoteSpec, ServiceSpec};
 use skep_tables::{Difference, Full, Limits, Plan, Tables};
@@ -281,9 +281,21 @@ impl Datapath {
     /// # Errors
     /// The map cannot be written.
     pub fn debug(&self, on: bool) -> Result<(), Error> {
+        self.set_flag(CONFIG_DEBUG, on)
+    }
+
+    /// Sets whether packets for pods need a route lookup, because the host has routing rules, or
+    /// routes that override Skep's.
+    ///
+    /// # Errors
+    /// The map cannot be written.
+    pub fn set_custom_routing(&self, on: bool) -> Result<(), Error> {
+        self.set_flag(CONFIG_CUSTOM_ROUTING, on)
+    }
+
+    fn set_flag(&self, flag: u32, on: bool) -> Result<(), Error> {
         let mut state = self.state();
-        let flags = if on { state.config.flags | CONFIG_DEBUG } else { state.config.flags & !CONFIG_DEBUG };
-        state.config.flags = flags;
+        state.config.flags = state.config.flags & !flag | if on { flag } else { 0 };
         self.inspect().maps.config.put(&0, &state.config)
     }
 
@@ -515,7 +527,7 @@ fn write_config(inspector: &Inspector, options: &Options, attach_points: &Attach
     let held = inspector.maps.config.get(&0)?.unwrap_or_default();
     let config = Config {
         netns_cookie: probe::netns_cookie()?,
-        flags: held.flags & (CONFIG_DEBUG | CONFIG_EGRESS | CONFIG_NODE_POLICY)
+        flags: held.flags & (CONFIG_CUSTOM_ROUTING | CONFIG_DEBUG | CONFIG_EGRESS | CONFIG_NODE_POLICY)
             | if options.requires_encryption { CONFIG_ENCRYPTED } else { 0 }
             | if options.has_mixed_routing { CONFIG_MIXED_ROUTING } else { 0 }
             | if options.foreign_pods { CONFIG_FOREIGN } else { 0 }
@@ -532,6 +544,8 @@ fn write_config(inspector: &Inspector, options: &Options, attach_points: &Attach
         route_mtu_min: held.route_mtu_min,
         ct_rows: MappedRows::<CtRow>::open(&inspector.pins, &CONNTRACK, false)?.len(),
         ct_timeouts: options.timeouts.0,
+        pods_cgroup: if options.foreign_pods { 0 } else { probe::cgroup_id(&options.pods_cgroup)? },
+        ephemeral_ports: probe::ephemeral_ports()?,
     };
     inspector.maps.config.put(&0, &config)?;
     Ok(config)

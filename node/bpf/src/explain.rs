@@ -204,7 +204,7 @@ impl<'a> Explainer<'a> {
         let decision = if pod.is_per_packet != 0 {
             "not translated here: this pod's Services are translated per packet"
         } else if question.proto == PROTO_UDP && question.has_socket {
-            "not translated here: a pod's connected UDP sockets are translated per packet"
+            "not translated here: a pod's UDP sockets are translated per packet"
         } else {
             return Ok(false);
         };
@@ -244,7 +244,7 @@ impl<'a> Explainer<'a> {
         if self.config.overlay != 0 && self.is_tunnelled(address)? {
             return Ok(Ok(Origin::Outside(self.config.overlay, address)));
         }
-        let link = route(address, None)?.map_or(0, |route| route.link);
+        let link = route((address, 0).into(), 0, None)?.map_or(0, |route| route.link);
         Ok(Ok(Origin::Outside(link, address)))
     }
 
@@ -295,7 +295,7 @@ impl<'a> Explainer<'a> {
     /// A process of the node sends the packet, by the host stack.
     fn send_from_node(&self, target: SocketAddr, proto: u8, steps: &mut Vec<Step>) -> Result<Outcome, Error> {
         let any = if target.is_ipv4() { self.config.node_v4 } else { self.config.node_v6 };
-        let Ok(route) = route(target.ip(), None)? else {
+        let Ok(route) = route(target, proto, None)? else {
             steps.push(step("route", &format!("the node has no route to {}", target.ip()), Vec::new()));
             let source = SocketAddr::new(any.into(), 0);
             return Ok(Outcome { verdict: Verdict::Refused, ..stopped(source, target, "no_route") });

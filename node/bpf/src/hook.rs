@@ -113,8 +113,9 @@ impl Inspector {
             }
         }
         let config = self.config()?;
-        let is_shared = config.flags & CONFIG_FOREIGN != 0;
         for (ifindex, (place, hooks)) in self.links_with_programs(config.overlay)? {
+            let is_shared = config.flags & CONFIG_FOREIGN != 0
+                || self.maps.links.get(&ifindex)?.is_some_and(|link| link.is_secondary != 0);
             for &(prefix, program, attach_type) in hooks {
                 let pin = if ifindex == config.overlay { prefix.to_owned() } else { format!("{prefix}{ifindex}") };
                 let hook = match self.hook(&pin, ifindex, attach_type) {
@@ -126,7 +127,7 @@ impl Inspector {
                 if hook.own.is_none() {
                     found.push(difference(key.clone(), program, ""));
                 }
-                // Where another CNI manages the pod network, its programs belong there too.
+                // Another CNI, or the owner of a secondary interface, may have programs too.
                 let others = hook.before.iter().chain(&hook.after).filter(|_| !is_shared);
                 found.extend(others.map(|other| difference(key.clone(), "", other)));
             }

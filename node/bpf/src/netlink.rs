@@ -34,10 +34,10 @@ pub(crate) fn message(kind: u16, flags: u16, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// An attribute without padding.
+/// An attribute, padded to whole words.
 pub(crate) fn attribute(kind: u16, payload: &[u8]) -> Vec<u8> {
     let len = (ATTRIBUTE_LEN + payload.len()) as u16;
-    [len.to_ne_bytes().as_slice(), &kind.to_ne_bytes(), payload].concat()
+    [len.to_ne_bytes().as_slice(), &kind.to_ne_bytes(), payload, &[0; 3][..payload.len().wrapping_neg() % 4]].concat()
 }
 
 /// The payload of the first attribute of a kind.

@@ -18,6 +18,9 @@ pub struct Options {
     pub pin_dir: PathBuf,
     /// The node's directory in cgroup2. Its daemon and its pods are below it.
     pub cgroup: PathBuf,
+    /// A cgroup2 directory with all pods, and without the host's other containers. Below it, only
+    /// sockets in the network namespaces of the host and of endpoints are translated.
+    pub pods_cgroup: PathBuf,
     /// The tunnel device, in the calling thread's network namespace; `None` with native routing.
     pub overlay: Option<String>,
     /// Whether some nodes are reached without the tunnel, although there is one.
@@ -26,7 +29,7 @@ pub struct Options {
     pub requires_encryption: bool,
     /// Whether pod traffic that leaves the cluster is masqueraded (SNAT).
     pub masquerade: bool,
-    /// SNAT source ports. Sockets and node ports must not use them.
+    /// SNAT source ports for clients whose own port is not privileged.
     pub nat_ports: RangeInclusive<u16>,
     /// The node's addresses in its Node object, at most one of each family.
     pub addresses: Vec<IpAddr>,
@@ -109,19 +112,18 @@ pub struct Sizes {
 }
 
 impl Options {
-    /// Defaults: no tunnel, no masquerading, node ports 30000 to 32767, default sizes. The SNAT
-    /// ports lie above common services, and below the node ports and the ephemeral ports of Linux
-    /// (32768 to 60999).
+    /// Defaults: no tunnel, no masquerading, node ports 30000 to 32767, default sizes.
     pub fn new(pin_dir: impl Into<PathBuf>, cgroup: impl Into<PathBuf>) -> Self {
+        let cgroup = cgroup.into();
         Self {
             pin_dir: pin_dir.into(),
-            cgroup: cgroup.into(),
+            pods_cgroup: cgroup.clone(),
+            cgroup,
             overlay: None,
             has_mixed_routing: false,
             requires_encryption: false,
             masquerade: false,
-            // Above the ports of the kubelet API, of health checks and of metrics.
-            nat_ports: 11_000..=29_999,
+            nat_ports: 1_024..=u16::MAX,
             addresses: Vec::new(),
             foreign_pods: false,
             xdp: Xdp::default(),

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use aya::programs::ProgramType;
@@ -69,6 +70,19 @@ pub(crate) fn netns_cookie() -> Result<u64, Error> {
     let what = || "read the network namespace's cookie".to_owned();
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).context(what)?;
     socket_option(&socket, SO_NETNS_COOKIE).context(what)
+}
+
+/// The id by which programs know a cgroup2 directory.
+pub(crate) fn cgroup_id(cgroup: &Path) -> Result<u64, Error> {
+    Ok(cgroup.metadata().context(|| format!("inspect {}", cgroup.display()))?.ino())
+}
+
+/// The first and last port that the kernel gives to sockets of the calling thread.
+pub(crate) fn ephemeral_ports() -> Result<[u32; 2], Error> {
+    const PATH: &str = "/proc/sys/net/ipv4/ip_local_port_range";
+    let text = std::fs::read_to_string(PATH).context(|| format!("read {PATH}"))?;
+    let mut ports = text.split_whitespace().flat_map(str::parse);
+    Ok(std::array::from_fn(|_| ports.next().unwrap_or(0)))
 }
 
 /// A 64-bit option at the socket level.

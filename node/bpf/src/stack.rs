@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use nix::sched::{CloneFlags, setns};
@@ -45,24 +45,37 @@ pub(crate) enum NoRoute {
 
 /// The route to an address in the calling thread's network namespace. `from` has source and
 /// interface of a packet that came in.
-pub(crate) fn route(to: IpAddr, from: Option<(IpAddr, u32)>) -> Result<Result<Route, NoRoute>, Error> {
-    find_route(to, from).context(|| format!("look up the route to {to}"))
+pub(crate) fn route(
+    to: SocketAddr,
+    proto: u8,
+    from: Option<(SocketAddr, u32)>,
+) -> Result<Result<Route, NoRoute>, Error> {
+    find_route(to, proto, from).context(|| format!("look up the route to {to}"))
 }
 
-fn find_route(to: IpAddr, from: Option<(IpAddr, u32)>) -> io::Result<Result<Route, NoRoute>> {
+fn find_route(to: SocketAddr, proto: u8, from: Option<(SocketAddr, u32)>) -> io::Result<Result<Route, NoRoute>> {
     const DESTINATION: u16 = 1;
     const SOURCE: u16 = 2;
     const IN_LINK: u16 = 3;
     const OUT_LINK: u16 = 4;
     const PREFERRED_SOURCE: u16 = 7;
+    const PROTOCOL: u16 = 27;
+    const SOURCE_PORT: u16 = 28;
+    const DESTINATION_PORT: u16 = 29;
     const UNICAST: u8 = 1;
     const LOCAL: u8 = 2;
     let (family, bits) = if to.is_ipv4() { (libc::AF_INET, 32) } else { (libc::AF_INET6, 128) };
     let mut request = vec![family as u8, bits, if from.is_some() { bits } else { 0 }];
     request.resize(ROUTE_LEN, 0);
-    request.extend(attribute(DESTINATION, &octets(to)));
+    request.extend(attribute(DESTINATION, &octets(to.ip())));
+    // The kernel takes the ports of no other protocols.
+    if matches!(proto.into(), libc::IPPROTO_TCP | libc::IPPROTO_UDP) {
+        request.extend(attribute(PROTOCOL, &[proto]));
+        request.extend(attribute(DESTINATION_PORT, &to.port().to_be_bytes()));
+        request.extend(attribute(SOURCE_PORT, &from.map_or(0, |(source, _)| source.port()).to_be_bytes()));
+    }
     if let Some((source, link)) = from {
-        request.extend(attribute(SOURCE, &octets(source)));
+        request.extend(attribute(SOURCE, &octets(source.ip())));
         request.extend(attribute(IN_LINK, &link.to_ne_bytes()));
     }
     let netlink = open(libc::NETLINK_ROUTE)?;

@@ -13,13 +13,15 @@ use crate::{Error, Xdp, attach};
 pub struct LinkSpec {
     /// The interface index.
     pub ifindex: u32,
-    /// The addresses. If none of them is in the Node object, the first one is used as source
-    /// address.
+    /// The addresses. If the kernel names no source address for a route, that in the Node object is
+    /// used, or else the first.
     pub addresses: Vec<IpAddr>,
     /// Next hop of its IPv6 default route.
     pub gateway_v6: Option<Ipv6Addr>,
     /// Whether the interface is one end of a veth pair.
     pub is_veth: bool,
+    /// Whether it has no Services and no host firewall.
+    pub is_secondary: bool,
 }
 
 /// Attaches the programs of all interfaces. Continues after an error, and returns the first.
@@ -40,7 +42,19 @@ pub(crate) fn attach(
         // The XDP program leaves some packets to the tc programs, so these come first.
         sync_driver(pins, programs, link, xdp, tunnel)
     };
-    links.iter().map(attach).fold(Ok(()), Result::and)
+    links.iter().map(|link| tolerate(link, attach(link))).fold(Ok(()), Result::and)
+}
+
+/// Turns an error at a secondary interface into a warning, because nobody has asked for that one.
+pub(crate) fn tolerate(link: &LinkSpec, outcome: Result<(), Error>) -> Result<(), Error> {
+    match outcome {
+        Err(error) if link.is_secondary => {
+            let (interface, error) = (attach::link_name(link.ifindex), &error as &dyn std::error::Error);
+            tracing::warn!(interface, error, "failed to set up interface; pod traffic is not masqueraded there");
+            Ok(())
+        }
+        outcome => outcome,
+    }
 }
 
 /// Attaches or detaches the XDP program, according to the mode.
@@ -50,7 +64,7 @@ fn sync_driver(pins: &Pins, programs: &Programs, link: &LinkSpec, xdp: Xdp, tunn
         Xdp::Auto => !link.is_veth && !tunnel,
         Xdp::Native => true,
     };
-    if !wanted {
+    if !wanted || link.is_secondary {
         return attach::detach_driver(pins, link.ifindex);
     }
     match attach::attach_driver(pins, programs, link.ifindex) {
@@ -73,5 +87,11 @@ pub(crate) fn row(config: &Config, link: &LinkSpec) -> Link {
         if there.any(|ip| ip == own) { own } else { first.unwrap_or(own) }
     };
     let gateway_v6 = link.gateway_v6.map_or(Ip::NONE, Ip::from);
-    Link { v4: name(config.node_v4, true), v6: name(config.node_v6, false), gateway_v6 }
+    Link {
+        v4: name(config.node_v4, true),
+        v6: name(config.node_v6, false),
+        gateway_v6,
+        is_secondary: link.is_secondary.into(),
+        pad: 0,
+    }
 }

@@ -28,6 +28,7 @@
 
 mod bandwidth;
 mod cni;
+mod custom_routing;
 mod install;
 mod ipam;
 mod lease;

@@ -23,7 +23,7 @@ use crate::overlay::OVERLAY;
 
 /// The routing protocol number that marks our routes (see `/etc/iproute2/rt_protos`). Numbers from
 /// 192 on are free to use.
-const PROTOCOL: RouteProtocol = RouteProtocol::Other(0xd5);
+pub(crate) const PROTOCOL: RouteProtocol = RouteProtocol::Other(0xd5);
 
 /// The result of a synchronization.
 #[derive(Debug, Default)]

@@ -20,11 +20,14 @@ pub(crate) async fn observe_route_mtus(links: &Links) -> io::Result<Vec<RouteMtu
     Ok(plan_route_mtus(&routes.iter().filter_map(decode).flatten().collect::<Vec<_>>()))
 }
 
-/// Whether an event is about a new route with an MTU, or about lost events.
-pub(crate) fn may_add_mtu(event: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
+/// Whether routes must be read after an event. They can be many, so that is only done while one may
+/// have an MTU.
+pub(crate) fn may_change_mtus(event: &NetlinkMessage<RouteNetlinkMessage>, has_mtus: bool) -> bool {
     match &event.payload {
-        NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route)) => mtu(route).is_some(),
-        NetlinkPayload::InnerMessage(_) => false,
+        NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route)) => {
+            route.header.address_family == AddressFamily::Inet6 && (has_mtus || mtu(route).is_some())
+        }
+        NetlinkPayload::InnerMessage(_) => has_mtus,
         _ => true,
     }
 }

@@ -1,22 +1,38 @@
-//! Watches the node's external interfaces, and the MTUs of its IPv6 routes.
+//! Watches the node's interfaces, and what the datapath must know of its routes.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 
 use futures::{FutureExt as _, StreamExt as _};
 use rtnetlink::MulticastGroup;
+use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_route::RouteNetlinkMessage::{
+    self, DelAddress, DelLink, DelRoute, NewAddress, NewLink, NewRoute,
+};
+use rtnetlink::packet_route::address::AddressScope;
+use rtnetlink::packet_route::link::LinkAttribute;
 use skep_netmodel::RouteMtu;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::link::Links;
+use crate::custom_routing::Routing;
+use crate::link::{Link, Links};
 use crate::netns::Netns;
-use crate::route_mtu::{may_add_mtu, observe_route_mtus};
+use crate::network::HOST_PREFIX;
+use crate::route_mtu::{may_change_mtus, observe_route_mtus};
 
-/// Netlink groups to subscribe to: links, IPv4 and IPv6 addresses, and IPv6 routes.
-const EVENTS: [MulticastGroup; 4] =
-    [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr, MulticastGroup::Ipv6Route];
+/// Netlink groups to subscribe to.
+const EVENTS: [MulticastGroup; 7] = [
+    MulticastGroup::Link,
+    MulticastGroup::Ipv4Ifaddr,
+    MulticastGroup::Ipv6Ifaddr,
+    MulticastGroup::Ipv4Route,
+    MulticastGroup::Ipv6Route,
+    MulticastGroup::Ipv4Rule,
+    MulticastGroup::Ipv6Rule,
+];
 
 /// An existing external interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,20 +47,23 @@ pub struct Uplink {
     pub gateway_v6: Option<Ipv6Addr>,
     /// Whether it is one end of a veth pair.
     pub is_veth: bool,
+    /// Whether it is not among the given names.
+    pub is_secondary: bool,
 }
 
-/// Watches interfaces by name. Two tasks: one receives the kernel's events, the other reads the
+/// Watches interfaces and routes. Two tasks: one receives the kernel's events, the other reads the
 /// interfaces and routes after an event.
 #[derive(Debug)]
 pub struct Uplinks {
     seen: watch::Receiver<Vec<Uplink>>,
     route_mtus: watch::Receiver<Vec<RouteMtu>>,
+    custom_routing: watch::Receiver<bool>,
     tasks: [JoinHandle<()>; 2],
 }
 
 impl Uplinks {
-    /// Watches the interfaces with these names, now and in the future, in `netns`. The default is
-    /// the network namespace of the calling thread.
+    /// Watches the interfaces with these names, and all others through which pods may reach other
+    /// hosts. The default for `netns` is the network namespace of the calling thread.
     ///
     /// # Errors
     /// A netlink request fails.
@@ -55,33 +74,35 @@ impl Uplinks {
         let (connection, _, mut events) = node.run(|| rtnetlink::new_multicast_connection(&EVENTS)).await?;
         let reader = tokio::spawn(connection);
         let links = Links::connect(&node).await?;
-        let (sender, seen) = watch::channel(observe(&links, &names).await?);
+        let mut ignored = BTreeSet::new();
+        let (sender, seen) = watch::channel(observe(&links, &names, &mut ignored).await?);
+        let mut routing = Routing::observe(&links).await?;
+        let (routing_sender, custom_routing) = watch::channel(routing.is_custom);
         let (mtu_sender, route_mtus) = watch::channel(observe_route_mtus(&links).await?);
         let observer = tokio::spawn(async move {
-            // Routes can be many, so they are only read while one may have an MTU.
-            let mut may_have_mtu = !mtu_sender.borrow().is_empty();
-            while let Some((event, _)) = events.next().await {
-                may_have_mtu |= may_add_mtu(&event);
+            let [mut links_changed, mut mtus_changed, mut routing_changed] = [false; 3];
+            while let Some(first) = events.next().await {
                 // One read covers all pending events, and those that the kernel dropped.
-                while let Some(Some((event, _))) = events.next().now_or_never() {
-                    may_have_mtu |= may_add_mtu(&event);
+                for (event, _) in std::iter::successors(Some(first), |_| events.next().now_or_never().flatten()) {
+                    links_changed |= may_change_uplinks(&event);
+                    mtus_changed |= may_change_mtus(&event, !mtu_sender.borrow().is_empty());
+                    routing_changed |= routing.is_outdated_by(&event);
                 }
-                if let Err(error) = publish(&sender, observe(&links, &names)).await {
-                    tracing::warn!(%error, "failed to list interfaces; retrying at the next event");
-                }
-                if may_have_mtu {
-                    match publish(&mtu_sender, observe_route_mtus(&links)).await {
-                        Ok(()) => may_have_mtu = !mtu_sender.borrow().is_empty(),
-                        Err(error) => tracing::warn!(%error, "failed to list routes; retrying at the next event"),
-                    }
-                }
+                publish(&sender, &mut links_changed, observe(&links, &names, &mut ignored)).await;
+                publish(&mtu_sender, &mut mtus_changed, observe_route_mtus(&links)).await;
+                let is_custom = async {
+                    routing = Routing::observe(&links).await?;
+                    Ok(routing.is_custom)
+                };
+                publish(&routing_sender, &mut routing_changed, is_custom).await;
             }
             tracing::error!("netlink event stream ended; interface changes are no longer tracked");
         });
-        Ok(Uplinks { seen, route_mtus, tasks: [reader, observer] })
+        Ok(Uplinks { seen, route_mtus, custom_routing, tasks: [reader, observer] })
     }
 
-    /// The existing interfaces, now and after every change, in the order of the given names.
+    /// The existing interfaces, now and after every change, in the order of the given names. The
+    /// secondary ones follow.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Vec<Uplink>> {
         self.seen.clone()
@@ -93,6 +114,13 @@ impl Uplinks {
     pub fn route_mtus(&self) -> watch::Receiver<Vec<RouteMtu>> {
         self.route_mtus.clone()
     }
+
+    /// Whether the node has routing rules, or routes that override those to pods, now and after
+    /// every change.
+    #[must_use]
+    pub fn custom_routing(&self) -> watch::Receiver<bool> {
+        self.custom_routing.clone()
+    }
 }
 
 impl Drop for Uplinks {
@@ -101,31 +129,69 @@ impl Drop for Uplinks {
     }
 }
 
-/// Sends an observation, if it differs from the last one.
+/// Makes an observation if the last one is outdated, and sends it if it differs.
 async fn publish<T: PartialEq>(
     sender: &watch::Sender<T>,
+    is_outdated: &mut bool,
     observation: impl Future<Output = io::Result<T>>,
-) -> io::Result<()> {
-    let now = skep_supervisor::catch_future(observation).await.map_err(io::Error::other)??;
-    sender.send_if_modified(|held| {
-        let changed = *held != now;
-        *held = now;
-        changed
-    });
-    Ok(())
+) {
+    if !*is_outdated {
+        return;
+    }
+    match skep_supervisor::catch_future(observation).await.map_err(io::Error::other).flatten() {
+        Ok(now) => {
+            *is_outdated = false;
+            sender.send_if_modified(|held| std::mem::replace(held, now) != *held);
+        }
+        Err(error) => tracing::warn!(%error, "failed to list interfaces or routes; retrying at the next event"),
+    }
 }
 
-async fn observe(links: &Links, names: &[String]) -> io::Result<Vec<Uplink>> {
-    let mut uplinks = Vec::new();
+/// Most events are about pods, and cause no work.
+fn may_change_uplinks(event: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
+    let NetlinkPayload::InnerMessage(message) = &event.payload else { return true };
+    match message {
+        NewLink(link) | DelLink(link) => {
+            !link.attributes.iter().any(|one| matches!(one, LinkAttribute::IfName(name) if is_internal(name)))
+        }
+        NewAddress(address) | DelAddress(address) => address.header.scope != AddressScope::Link,
+        NewRoute(route) | DelRoute(route) => route.header.destination_prefix_length <= 1,
+        _ => true,
+    }
+}
+
+/// Whether an interface is the loopback, a pod's, or one of Skep's tunnels.
+fn is_internal(name: &str) -> bool {
+    name == "lo" || name.starts_with(HOST_PREFIX) || name.starts_with("skep-")
+}
+
+/// An Ethernet interface without an address is taken for the port of a bridge or a bond, or for the
+/// parent of VLANs. `ignored` has the interfaces that a warning has named.
+async fn observe(links: &Links, names: &[String], ignored: &mut BTreeSet<u32>) -> io::Result<Vec<Uplink>> {
+    let mut all = Vec::new();
     for name in names {
-        let Some(link) = links.get(name).await? else { continue };
-        if !link.has_known_header {
-            tracing::warn!(name, "ignoring interface: only Ethernet, WireGuard and tun interfaces are supported");
+        // This also finds an interface by its alternative name.
+        all.extend(links.get(name).await?.map(|link| (Link { name: name.clone(), ..link }, false)));
+    }
+    let mut others = links.list().await?;
+    others.retain(|link| !is_internal(&link.name) && all.iter().all(|(named, _)| named.index != link.index));
+    all.extend(others.into_iter().map(|link| (link, true)));
+    ignored.retain(|index| all.iter().any(|(link, _)| link.index == *index));
+    let mut uplinks = Vec::new();
+    for (Link { name, index, mac, has_known_header, is_veth, .. }, is_secondary) in all {
+        let addresses = links.addresses_beyond(index).await?;
+        if is_secondary && addresses.is_empty() && (mac.is_some() || !has_known_header) {
             continue;
         }
-        let addresses = links.addresses_beyond(link.index).await?;
-        let gateway_v6 = links.gateway_v6(link.index).await?;
-        uplinks.push(Uplink { name: name.clone(), index: link.index, addresses, gateway_v6, is_veth: link.is_veth });
+        if has_known_header {
+            let gateway_v6 = links.gateway_v6(index).await?;
+            uplinks.push(Uplink { name, index, addresses, gateway_v6, is_veth, is_secondary });
+        } else if ignored.insert(index) {
+            tracing::warn!(
+                name,
+                "unsupported interface type; it has no node ports, and pods are not masqueraded there"
+            );
+        }
     }
     Ok(uplinks)
 }

@@ -1,11 +1,11 @@
-//! Passes the node's external interfaces, addresses and route MTUs to the datapath, whenever they
-//! change.
+//! Passes the node's external interfaces, addresses and routes to the datapath, when they change.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use ipnet::IpNet;
 use skep_bpf::{Datapath, LinkSpec};
 use skep_cni::{Uplink, Uplinks, accept_router_advertisements};
 use skep_netmodel::RouteMtu;
@@ -27,6 +27,8 @@ pub(crate) struct Links {
     own: Vec<IpAddr>,
     /// Whether we made the node forward IPv6.
     forwards_v6: bool,
+    /// Whether the pods are ours. Otherwise, secondary interfaces are left alone.
+    has_pods: bool,
     addresses: watch::Sender<Vec<IpAddr>>,
 }
 
@@ -52,12 +54,19 @@ impl Links {
         datapath: &Arc<Datapath>,
         names: &[String],
         node_ips: &[IpAddr],
-        forwards_v6: bool,
+        pod_cidrs: &[IpNet],
     ) -> Result<Self> {
+        let (has_pods, forwards_v6) = (!pod_cidrs.is_empty(), pod_cidrs.iter().any(|range| range.addr().is_ipv6()));
         let uplinks = Uplinks::watch(None, names.to_vec()).await.context("watch the node's interfaces")?;
         let own = [&[Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()], node_ips].concat();
-        let links =
-            Links { datapath: Arc::clone(datapath), uplinks, own, forwards_v6, addresses: watch::Sender::default() };
+        let links = Links {
+            datapath: Arc::clone(datapath),
+            uplinks,
+            own,
+            forwards_v6,
+            has_pods,
+            addresses: watch::Sender::default(),
+        };
         let there = links.uplinks.subscribe().borrow().clone();
         for missing in names.iter().filter(|name| there.iter().all(|link| link.name != **name)) {
             tracing::warn!(link = missing, "interface does not exist yet; node ports will open on it when it appears");
@@ -74,6 +83,7 @@ impl Links {
     /// Applies every change until `stop`.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let (mut seen, mut route_mtus) = (self.uplinks.subscribe(), self.uplinks.route_mtus());
+        let mut custom_routing = self.uplinks.custom_routing();
         // Includes changes since the start.
         seen.mark_changed();
         let mut failed = false;
@@ -82,6 +92,7 @@ impl Links {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(RETRY_AFTER), if failed => {}
                 changed = seen.changed() => if changed.is_err() { return },
+                changed = custom_routing.changed() => if changed.is_err() { return },
                 changed = route_mtus.changed() => if changed.is_err() { return },
             }
             let links = seen.borrow_and_update().clone();
@@ -91,19 +102,23 @@ impl Links {
                 tracing::warn!(error = format!("{error:#}"), "failed to open node ports on some interfaces; retrying");
             }
             let routes = route_mtus.borrow_and_update().clone();
-            if let Err(error) = self.write_route_mtus(routes).await {
+            let is_custom = *custom_routing.borrow_and_update();
+            if let Err(error) = self.write_routes(routes, is_custom).await {
                 failed = true;
-                tracing::warn!(error = format!("{error:#}"), "failed to apply the MTUs of IPv6 routes; retrying");
+                tracing::warn!(error = format!("{error:#}"), "failed to apply the node's routes; retrying");
             }
         }
     }
 
-    async fn write_route_mtus(&self, routes: Vec<RouteMtu>) -> Result<()> {
+    async fn write_routes(&self, routes: Vec<RouteMtu>, is_custom: bool) -> Result<()> {
         let datapath = Arc::clone(&self.datapath);
-        Ok(tokio::task::spawn_blocking(move || datapath.sync_route_mtus(&routes)).await??)
+        let write = move || datapath.set_custom_routing(is_custom).and_then(|()| datapath.sync_route_mtus(&routes));
+        Ok(tokio::task::spawn_blocking(write).await??)
     }
 
     async fn write(&self, links: &[Uplink]) -> Result<()> {
+        let specs = self.specs(links);
+        let links = &links[..links.partition_point(|link| !link.is_secondary)];
         if self.forwards_v6 {
             for link in links {
                 accept_router_advertisements(&link.name).with_context(|| format!("set up interface {}", link.name))?;
@@ -115,7 +130,6 @@ impl Links {
                 addresses.push(*address);
             }
         }
-        let specs: Vec<LinkSpec> = links.iter().map(spec).collect();
         let (datapath, known) = (Arc::clone(&self.datapath), addresses.clone());
         let served = move || datapath.set_node_addresses(&known).and_then(|()| datapath.sync_links(&specs));
         let served = tokio::task::spawn_blocking(served).await?;
@@ -130,11 +144,14 @@ impl Links {
         }
         served.context("open node ports on the node's interfaces")
     }
-}
 
-fn spec(link: &Uplink) -> LinkSpec {
-    let Uplink { index: ifindex, gateway_v6, is_veth, .. } = *link;
-    LinkSpec { ifindex, addresses: link.addresses.clone(), gateway_v6, is_veth }
+    fn specs(&self, links: &[Uplink]) -> Vec<LinkSpec> {
+        let spec = |link: &Uplink| {
+            let Uplink { index: ifindex, gateway_v6, is_veth, is_secondary, .. } = *link;
+            LinkSpec { ifindex, addresses: link.addresses.clone(), gateway_v6, is_veth, is_secondary }
+        };
+        links.iter().filter(|link| self.has_pods || !link.is_secondary).map(spec).collect()
+    }
 }
 
 impl Verify for Links {
@@ -147,7 +164,7 @@ impl Verify for Links {
         let addresses = self.addresses.borrow().clone();
         self.datapath.set_node_addresses(&addresses)?;
         let links = self.uplinks.subscribe().borrow().clone();
-        self.datapath.sync_links(&links.iter().map(spec).collect::<Vec<_>>())?;
+        self.datapath.sync_links(&self.specs(&links))?;
         let routes = self.uplinks.route_mtus().borrow().clone();
         self.datapath.sync_route_mtus(&routes)
     }

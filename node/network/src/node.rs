@@ -62,16 +62,16 @@ impl NodeNetwork {
     }
 
     /// Opens all parts, or adopts those of an earlier daemon. Sockets are translated below the
-    /// cgroup2 directory `cgroup`.
+    /// cgroup2 directory `cgroup`. The pods are below `pods_cgroup`.
     ///
     /// # Errors
     /// A part does not start. [`NodeNetwork::tear_down`] then removes those that did.
-    pub async fn open(&mut self, cgroup: &Path) -> Result<InspectService> {
+    pub async fn open(&mut self, cgroup: &Path, pods_cgroup: &Path) -> Result<InspectService> {
         self.wireguard = routing::ensure_tunnel_devices(&self.options).await?.map(Arc::new);
-        let datapath = Arc::new(self.open_datapath(cgroup)?);
+        let datapath = Arc::new(self.open_datapath(cgroup, pods_cgroup)?);
         self.datapath = Some(Arc::clone(&datapath));
-        let forwards_v6 = self.options.pod_cidrs.iter().any(|range| range.addr().is_ipv6());
-        let uplinks = Links::open(&datapath, &self.options.links, &self.options.node_ips, forwards_v6).await?;
+        let uplinks =
+            Links::open(&datapath, &self.options.links, &self.options.node_ips, &self.options.pod_cidrs).await?;
         let uplinks = Arc::new(uplinks);
         self.links = Some(Arc::clone(&uplinks));
         let tables = Arc::new(ServiceTables::new(Arc::clone(&datapath)));
@@ -111,8 +111,9 @@ impl NodeNetwork {
         Ok(inspect)
     }
 
-    fn open_datapath(&self, cgroup: &Path) -> Result<Datapath> {
+    fn open_datapath(&self, cgroup: &Path, pods_cgroup: &Path) -> Result<Datapath> {
         let mut options = skep_bpf::Options::new(self.options.pin_dir(), cgroup);
+        pods_cgroup.clone_into(&mut options.pods_cgroup);
         options.overlay = self.options.has_tunnel().then(|| OVERLAY.to_owned());
         options.has_mixed_routing = self.options.has_tunnel() && !self.options.routes_all_through_tunnel();
         options.requires_encryption = self.options.encryption == Encryption::Required;

@@ -134,7 +134,7 @@ async fn serve(
     datapath: &Arc<Datapath>,
     stop: &CancellationToken,
 ) -> Result<()> {
-    let links = Arc::new(Links::open(datapath, &options.links, &options.node_ips, false).await?);
+    let links = Arc::new(Links::open(datapath, &options.links, &options.node_ips, &[]).await?);
     let tables = Arc::new(ServiceTables::beside(Arc::clone(datapath)));
     metrics::register(options.pin_dir(), Arc::downgrade(&tables));
     let timing = Arc::<Timing>::default();

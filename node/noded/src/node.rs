@@ -56,7 +56,8 @@ impl Node {
         self.enter_cgroup()?;
         let cgroup = if self.options.serve_host { String::new() } else { self.options.cgroup() };
         let cgroup = self.cgroups.unified().dir(&cgroup);
-        self.inspect = Some(self.network.open(&cgroup).await?);
+        let pods_cgroup = self.cgroups.unified().dir(&self.options.cgroup());
+        self.inspect = Some(self.network.open(&cgroup, &pods_cgroup).await?);
         if self.options.host_paths {
             host_paths::claim(&self.options, Path::new("/"))?;
         } else {

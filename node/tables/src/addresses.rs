@@ -2,38 +2,38 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_abi::{Ip, SVC_ADDRESS, Svc, SvcKey};
+use skep_abi::{SVC_ADDRESS, SVC_EXTERNAL, SVC_NODE_PORT, Svc, SvcKey};
 
 use crate::Plan;
 
 /// Number of services by address, and the addresses that have an entry in the kernel.
 #[derive(Debug, Default)]
 pub(crate) struct Addresses {
-    frontends: BTreeMap<Ip, u32>,
-    held: BTreeSet<Ip>,
+    frontends: BTreeMap<SvcKey, u32>,
+    held: BTreeSet<SvcKey>,
     /// Addresses that changed since the last plan.
-    touched: BTreeSet<Ip>,
+    touched: BTreeSet<SvcKey>,
 }
 
 impl Addresses {
     /// Adopts an entry of the kernel.
-    pub(crate) fn adopt(&mut self, addr: Ip) {
-        self.held.insert(addr);
+    pub(crate) fn adopt(&mut self, key: SvcKey) {
+        self.held.insert(key);
     }
 
     /// A service port was added at an address.
-    pub(crate) fn add_frontend(&mut self, addr: Ip) {
-        *self.frontends.entry(addr).or_default() += 1;
-        self.touched.insert(addr);
+    pub(crate) fn add_frontend(&mut self, key: SvcKey) {
+        *self.frontends.entry(key).or_default() += 1;
+        self.touched.insert(key);
     }
 
     /// A service port was removed from an address.
-    pub(crate) fn remove_frontend(&mut self, addr: Ip) {
-        self.touched.insert(addr);
-        if let Some(count) = self.frontends.get_mut(&addr) {
+    pub(crate) fn remove_frontend(&mut self, key: SvcKey) {
+        self.touched.insert(key);
+        if let Some(count) = self.frontends.get_mut(&key) {
             *count -= 1;
             if *count == 0 {
-                self.frontends.remove(&addr);
+                self.frontends.remove(&key);
             }
         }
     }
@@ -43,8 +43,8 @@ impl Addresses {
         self.touched.extend(self.frontends.keys().chain(&self.held));
     }
 
-    pub(crate) fn has(&self, addr: &Ip) -> bool {
-        self.held.contains(addr)
+    pub(crate) fn has(&self, key: &SvcKey) -> bool {
+        self.held.contains(key)
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -53,15 +53,23 @@ impl Addresses {
 
     /// Plans the changes since the last call.
     pub(crate) fn plan_changes(&mut self, plan: &mut Plan) {
-        for addr in std::mem::take(&mut self.touched) {
-            let key = SvcKey::address(addr);
-            if self.frontends.contains_key(&addr) {
-                if self.held.insert(addr) {
+        for key in std::mem::take(&mut self.touched) {
+            if self.frontends.contains_key(&key) {
+                if self.held.insert(key) {
                     plan.frontends.push((key, Svc { flags: SVC_ADDRESS, ..Svc::default() }));
                 }
-            } else if self.held.remove(&addr) {
+            } else if self.held.remove(&key) {
                 plan.removed_frontends.push(key);
             }
         }
+    }
+}
+
+/// The wildcard entry for the address of a frontend with these flags. A node port has none.
+pub(crate) const fn wildcard(frontend: &SvcKey, flags: u32) -> Option<SvcKey> {
+    match flags & (SVC_NODE_PORT | SVC_EXTERNAL) {
+        0 => Some(SvcKey::address(frontend.addr)),
+        SVC_EXTERNAL => Some(SvcKey::external_address(frontend.addr)),
+        _ => None,
     }
 }

@@ -86,7 +86,7 @@ impl fmt::Display for Plan {
             writeln!(f)?;
         }
         for key in &self.removed_frontends {
-            if *key == SvcKey::address(key.addr) {
+            if key.proto == 0 {
                 writeln!(f, "delete address {}", key.addr)?;
                 continue;
             }

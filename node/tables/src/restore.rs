@@ -67,7 +67,7 @@ impl Tables {
         let mut by_id: BTreeMap<u32, BTreeMap<SvcKey, Svc>> = names.keys().map(|&id| (id, BTreeMap::new())).collect();
         for (key, frontend) in &dump.frontends {
             if frontend.flags & SVC_ADDRESS != 0 {
-                tables.addresses.adopt(key.addr);
+                tables.addresses.adopt(*key);
                 continue;
             }
             tables.assign_frontend(*key, frontend.service, frontend.flags);

@@ -76,6 +76,9 @@ impl Show for SvcKey {
         if *self == SvcKey::address(self.addr) {
             return format!("{} (wildcard)", self.addr);
         }
+        if *self == SvcKey::external_address(self.addr) {
+            return format!("{} (wildcard from outside)", self.addr);
+        }
         let scope = if self.scope == SCOPE_INTERNAL { " internal" } else { "" };
         format!("{}/{}{scope}", end(&self.addr, self.port), protocol(self.proto))
     }
@@ -212,7 +215,7 @@ impl Show for Egress {
 
 impl Show for Link {
     fn show(&self) -> String {
-        format!("{} {}", self.v4, self.v6)
+        format!("{} {}{}", self.v4, self.v6, if self.is_secondary == 0 { "" } else { " (secondary)" })
     }
 }
 
@@ -303,13 +306,14 @@ impl Show for PolicyEpoch {
 
 impl Show for UdpOriginKey {
     fn show(&self) -> String {
-        format!("socket {} to {}", self.cookie, end(&self.backend, self.port))
+        let side = if self.is_frontend == 0 { "backend" } else { "frontend" };
+        format!("socket {} to {side} {}", self.cookie, end(&self.addr, self.port))
     }
 }
 
 impl Show for Origin {
     fn show(&self) -> String {
-        format!("{} of service {}", end(&self.addr, self.port), self.service)
+        end(&self.addr, self.port).to_string()
     }
 }
 

@@ -11,7 +11,7 @@ use skep_abi::{
 };
 use skep_netmodel::{Change, FrontendAddress, Protocol, Scope, ServiceSpec};
 
-use crate::addresses::Addresses;
+use crate::addresses::{Addresses, wildcard};
 use crate::balancing::{algorithm_flag, state_flag, table_of};
 use crate::{Full, Plan, Range, Ranges};
 
@@ -203,9 +203,8 @@ impl Tables {
         let (mut short, mut short_maglev) = (0, 0);
         for (name, spec) in specs {
             new_frontends.extend(keys(spec).map(|(key, _)| key).filter(|key| !self.frontends.contains_key(key)));
-            let whole = spec.frontends.iter().filter(|frontend| frontend.address.is_internal());
-            let whole = whole.filter_map(|frontend| frontend.address.ip()).map(|ip| SvcKey::address(ip.into()));
-            new_frontends.extend(whole.filter(|key| !self.addresses.has(&key.addr)));
+            let whole = keys(spec).filter_map(|(key, flags)| wildcard(&key, flags));
+            new_frontends.extend(whole.filter(|key| !self.addresses.has(key)));
             new_sources += spec.sources.len();
             let held = self.services.get(&name);
             let id = held.map_or_else(|| self.ids.allocate(), |held| held.id);
@@ -315,21 +314,16 @@ impl Tables {
 
     /// Assigns an entry to a service.
     pub(crate) fn assign_frontend(&mut self, key: SvcKey, id: u32, flags: u32) {
-        if let Some((_, former)) = self.frontends.insert(key, (id, flags))
-            && is_internal(former)
-        {
-            self.addresses.remove_frontend(key.addr);
-        }
-        if is_internal(flags) {
-            self.addresses.add_frontend(key.addr);
+        self.unassign_frontend(&key);
+        self.frontends.insert(key, (id, flags));
+        if let Some(wildcard) = wildcard(&key, flags) {
+            self.addresses.add_frontend(wildcard);
         }
     }
 
     fn unassign_frontend(&mut self, key: &SvcKey) {
-        if let Some((_, flags)) = self.frontends.remove(key)
-            && is_internal(flags)
-        {
-            self.addresses.remove_frontend(key.addr);
+        if let Some(wildcard) = self.frontends.remove(key).and_then(|(_, flags)| wildcard(key, flags)) {
+            self.addresses.remove_frontend(wildcard);
         }
     }
 
@@ -357,11 +351,6 @@ fn removed_backends(former: &ServiceEntry, next: &[Backend], reset: bool) -> Vec
     let stays: HashSet<(Ip, Be16)> = next.iter().map(|row| (row.addr, row.port)).collect();
     let end = former.rows.iter().filter(|row| (reset && row.proto == PROTO_TCP) || row.proto == PROTO_UDP);
     end.filter(|row| !stays.contains(&(row.addr, row.port))).copied().collect()
-}
-
-/// Whether an entry is at a Service's own address, which nothing else can have.
-const fn is_internal(flags: u32) -> bool {
-    flags & (SVC_NODE_PORT | SVC_EXTERNAL) == 0
 }
 
 /// Keys and flags of a service's entries in `SVC`.

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use skep_abi::SVC_ADDRESS;
+use skep_abi::{SVC_ADDRESS, SvcKey};
 use skep_netmodel::{Algorithm, Backend, FrontendAddress, Scope, ServiceSpec};
 
+use crate::show::Show as _;
 use crate::{Difference, Dump, ServiceRow, decode_services};
 
 /// Text of an entry for a whole address.
@@ -29,14 +30,13 @@ pub fn verify_services<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, hel
             sources.sort_unstable();
             let rest = format!("{}{}{}", only_from(&sources), with(spec.options.algorithm), by_table(slots, true));
             wanted.insert(key, format!("{} to [{}]{rest}", spec.name, list.join(", ")));
-            if frontend.address.is_internal() {
-                wanted.insert(format!("{address} (wildcard)"), WHOLE.to_owned());
-            }
+            let wildcard = if frontend.address.is_internal() { SvcKey::address } else { SvcKey::external_address };
+            wanted.extend(frontend.address.ip().map(|ip| (wildcard(ip.into()).show(), WHOLE.to_owned())));
         }
     }
     let rows = decode_services(held, |_| None);
     let whole = held.frontends.iter().filter(|(_, frontend)| frontend.flags & SVC_ADDRESS != 0);
-    let whole = whole.map(|(key, _)| (format!("{} (wildcard)", key.addr), WHOLE.to_owned()));
+    let whole = whole.map(|(key, _)| (key.show(), WHOLE.to_owned()));
     let found: BTreeMap<String, String> = rows.iter().map(row).chain(whole).collect();
     let mut differences = Vec::new();
     for (key, desired) in &wanted {

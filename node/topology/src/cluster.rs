@@ -210,6 +210,20 @@ impl Cluster {
         &self.nodes[node].pods[pod]
     }
 
+    /// Does what the daemons do after a change of interfaces, addresses, routes or rules.
+    ///
+    /// # Errors
+    /// They cannot be listed, or a datapath returns an error.
+    pub fn sync_links(&self) -> Result<()> {
+        for node in &self.nodes {
+            let uplinks = self.block_on(Uplinks::watch(Some(&node.netns.path()), vec![LINK.to_owned()]))?;
+            node.serve_links(&uplinks.subscribe().borrow())?;
+            node.datapath().sync_route_mtus(&uplinks.route_mtus().borrow())?;
+            node.datapath().set_custom_routing(*uplinks.custom_routing().borrow())?;
+        }
+        Ok(())
+    }
+
     /// Runs a future of the CNI side.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         self._runtime.block_on(future)
@@ -391,13 +405,15 @@ pub fn inside<T>(cgroup: &Cgroup, f: impl FnOnce() -> T) -> T {
 }
 
 fn serve_links(datapath: &Datapath, netns: &Netns, links: &[Uplink]) -> Result<()> {
-    let addresses: Vec<IpAddr> = links.iter().flat_map(|link| link.addresses.clone()).collect();
+    let addresses: Vec<IpAddr> =
+        links.iter().filter(|link| !link.is_secondary).flat_map(|link| link.addresses.clone()).collect();
     datapath.set_node_addresses(&[&addresses[..], &[Ipv6Addr::LOCALHOST.into()]].concat())?;
     let spec = |link: &Uplink| LinkSpec {
         ifindex: link.index,
         addresses: link.addresses.clone(),
         gateway_v6: link.gateway_v6,
         is_veth: link.is_veth,
+        is_secondary: link.is_secondary,
     };
     let specs: Vec<LinkSpec> = links.iter().map(spec).collect();
     Ok(netns.enter(|| datapath.sync_links(&specs))??)

@@ -128,6 +128,7 @@ impl World {
                 addresses: vec![NODE.into()],
                 gateway_v6: None,
                 is_veth: true,
+                is_secondary: false,
             }])?)
         };
         self.node.enter(serve)??;

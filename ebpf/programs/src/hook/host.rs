@@ -4,21 +4,22 @@ use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use skep_abi::{CT_SNAT, CtKind, FLOW_REFUSED, Metric, PROTO_ICMPV6, PROTO_UDP, REASON_UNKNOWN_PORT, TcProgram};
 use skep_global::global;
-use skep_logic::{ETH_LEN, IpHeader, Packet as _, Transport, is_service_address};
+use skep_logic::{Cause, ETH_LEN, IpHeader, Packet as _, Transport, is_service_address};
 
 use crate::context::Context;
 use crate::hook::capture::is_captured;
-use crate::hook::tc::run;
+use crate::hook::tc::{conclude, run};
 use crate::kernel::skb::{Skb, TC_DROP, TC_NEXT, mark};
 use crate::maps::count_bytes;
 use crate::observe::event::{note_decision, report_packet};
 use crate::pipeline::enforce::firewall::{self, Role};
-use crate::pipeline::{classify, deliver, enforce, parse, route, track, translate};
-use crate::rare::answer::{CLOSED_PORT, answer_neighbour, reject};
+use crate::pipeline::translate::masquerade;
+use crate::pipeline::{classify, enforce, parse, route, track, translate};
+use crate::rare::answer::{answer_neighbour, reject};
 use crate::rare::fragment::hold_fragment;
 use crate::rare::split::{needs_split, split_packet};
-use crate::step::{Step, Stop, drop_if};
-use crate::table::address::{find_egress, find_endpoint, is_of_stack, remote_flags};
+use crate::step::{Step, drop_if};
+use crate::table::address::{find_egress, find_endpoint, is_of_stack, is_secondary, remote_flags};
 use crate::table::conntrack::may_be_tracked;
 use crate::table::service::Services;
 
@@ -34,10 +35,11 @@ fn host_ingress(ctx: TcContext) -> i32 {
             return answer_neighbour(skb, cx);
         }
         classify::from_link(skb, cx)?;
-        if skb.is_of_vlan() {
+        if skb.is_of_vlan() || (skb.is_for_other_host() && is_secondary(skb.ifindex())) {
             return Ok(());
         }
-        receive(skb, cx).or_else(pass_on)?;
+        let received = receive(skb, cx);
+        conclude(skb, cx, received)?;
         if cx.ip.proto == PROTO_ICMPV6 {
             answer_neighbour(skb, cx)?;
         }
@@ -51,15 +53,10 @@ fn overlay_ingress(ctx: TcContext) -> i32 {
     run(Skb::of(&ctx), TcProgram::OverlayIngress, |skb, cx| {
         let is_ip = parse::headers(skb, cx)?;
         classify::from_tunnel(skb, cx, is_ip)?;
-        receive(skb, cx).or_else(pass_on)?;
+        let received = receive(skb, cx);
+        conclude(skb, cx, received)?;
         firewall::check(skb, cx, Role::Receiver)
     })
-}
-
-/// A packet for the host stack still has to pass the firewall.
-#[inline(always)]
-fn pass_on(stop: Stop) -> Step {
-    if stop == Stop::PASS { Ok(()) } else { Err(stop) }
 }
 
 /// Delivers a packet to its pod, or forwards it to a backend or a client.
@@ -77,6 +74,7 @@ fn receive(skb: Skb, cx: &mut Context) -> Step {
     if is_tracked {
         track::track_packet(cx);
         if !is_direct {
+            masquerade::yield_to_host(skb, cx);
             firewall::check(skb, cx, Role::Frontend)?;
             translate::service::balance(skb, cx)?;
         }
@@ -87,15 +85,25 @@ fn receive(skb: Skb, cx: &mut Context) -> Step {
     translate::after_policy(skb, cx)?;
     let has_snat = cx.conn.entry.flags & CT_SNAT != 0;
     if cx.is_to_pod() {
-        deliver::to_pod(skb, cx)
+        masquerade::spare_inbound(skb, cx)?;
+        route::route_to_pod(skb, cx)
     } else if cx.conn.is_reply() && has_snat {
         if cx.conn.entry.ifindex == 0 { route::route_packet(skb, cx) } else { route::route_to_client(skb, cx) }
     } else if cx.conn.is(CtKind::SERVICE) {
         classify::guard_tunnel(cx)?;
         if has_snat { route::route_to_backend(skb, cx) } else { Ok(()) }
     } else {
-        classify::guard_transit(cx)
+        leave_to_stack(skb, cx)
     }
+}
+
+#[inline(always)]
+fn leave_to_stack(skb: Skb, cx: &mut Context) -> Step {
+    if is_of_stack(&cx.ip.dst) {
+        return Ok(());
+    }
+    classify::guard_transit(cx)?;
+    translate::service::refuse_transit(skb, cx)
 }
 
 /// Packets that leave through an external interface.
@@ -119,7 +127,7 @@ fn host_egress(ctx: TcContext) -> i32 {
         classify::guard_encryption(cx)?;
         let has_egress = find_egress(&cx.ip.src, &mut cx.egress) && cx.egress.addr != cx.ip.src;
         if has_egress || cx.is_from_pod() {
-            return if remote_flags(&cx.ip.dst) == 0 { translate::masquerade(skb, cx, has_egress) } else { Ok(()) };
+            return if remote_flags(&cx.ip.dst) == 0 { masquerade::masquerade(skb, cx, has_egress) } else { Ok(()) };
         }
         if classify::has_tunnel_port(cx) {
             return Ok(());
@@ -128,7 +136,8 @@ fn host_egress(ctx: TcContext) -> i32 {
         let ifindex = cx.conn.entry.ifindex;
         if cx.conn.is_translated() && cx.conn.is_reply() {
             // The stack has chosen the interface by the untranslated address.
-            return if ifindex == 0 || ifindex == skb.ifindex() { Ok(()) } else { route::route_to_client(skb, cx) };
+            let sent = if ifindex == 0 || ifindex == skb.ifindex() { Ok(()) } else { route::route_to_client(skb, cx) };
+            return conclude(skb, cx, sent);
         }
         if cx.ip.proto == PROTO_UDP { refuse_unknown_port(skb, cx) } else { Ok(()) }
     })
@@ -164,12 +173,22 @@ fn split(skb: Skb) -> Step {
 /// ports of translated ones.
 #[inline(always)]
 fn translate_for_host(skb: Skb, cx: &mut Context) -> Step {
-    if !may_be_tracked(&cx.flow.tuple) || !is_of_stack(&cx.ip.src) {
+    if cx.flow.is_generic() {
+        masquerade::spare_generic(skb, cx);
+        return Ok(());
+    }
+    let is_own = skb.is_from_host();
+    let may_apply = may_be_tracked(&cx.flow.tuple) || (!is_own && cx.flow.opens);
+    if !may_apply || !(is_own || is_of_stack(&cx.ip.src)) {
         return Ok(());
     }
     track::track_packet(cx);
-    if skb.is_from_host() {
+    // The host's netfilter rules may masquerade its containers, whose flows have no socket here.
+    if is_own || (cx.flow.opens && cx.conn.is(CtKind::NONE) && is_secondary(skb.ingress_ifindex())) {
         translate::avoid_collision(skb, cx)?;
+        if !is_own && cx.conn.is(CtKind::NONE) {
+            let _ = masquerade::add_plain(skb, cx);
+        }
     }
     if cx.conn.is(CtKind::REMAPPED) && !cx.conn.is_reply() {
         return translate::rewrite_packet(skb, cx);
@@ -184,5 +203,5 @@ fn refuse_unknown_port(skb: Skb, cx: &mut Context) -> Step {
         return Ok(());
     }
     report_packet(cx, FLOW_REFUSED, REASON_UNKNOWN_PORT);
-    reject(skb, cx, CLOSED_PORT)
+    reject(skb, cx, Cause::PORT)
 }

@@ -43,7 +43,7 @@ fn ct_import(ctx: TcContext) -> i32 {
         }
         (cx.flow.tuple, cx.now, cx.generation) = (cx.new.original, now(), generation().wrapping_sub(1));
         // The earlier table is still in use, and may have given the tuple or the port away again.
-        let replaces = |cx: &Context| !cx.conn.is(CtKind::POLICY) || cx.rival.is(CtKind::POLICY);
+        let replaces = |cx: &Context| !cx.conn.is(CtKind::PLAIN) || cx.rival.is(CtKind::PLAIN);
         if find_connection(&cx.flow.tuple, &mut cx.rival, cx.now) && replaces(cx) {
             cx.rival.release();
         }

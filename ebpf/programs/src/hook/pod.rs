@@ -9,22 +9,23 @@ use skep_logic::Part;
 
 use crate::context::Context;
 use crate::hook::capture::is_captured;
-use crate::hook::tc::run;
+use crate::hook::tc::{conclude, run};
 use crate::kernel::skb::{Skb, TC_NEXT};
 use crate::maps::{LINKS, SealedMap as _};
 use crate::observe::event::note_decision;
 use crate::observe::history::note_passed;
 use crate::pipeline::enforce::firewall::{self, Role};
 use crate::pipeline::{classify, deliver, enforce, parse, route, track, translate};
-use crate::step::{Step, Stop, drop_if};
+use crate::step::{Step, drop_if};
 use crate::table::address::find_endpoint;
 
 /// Packets that a pod sends.
 #[classifier]
 fn pod_egress(ctx: TcContext) -> i32 {
-    run(Skb::of(&ctx), TcProgram::PodEgress, |skb, cx| match send(skb, cx) {
-        Ok(()) | Err(Stop::PASS) => firewall::check(skb, cx, Role::Receiver),
-        stop => stop,
+    run(Skb::of(&ctx), TcProgram::PodEgress, |skb, cx| {
+        let sent = send(skb, cx);
+        conclude(skb, cx, sent)?;
+        firewall::check(skb, cx, Role::Receiver)
     })
 }
 
@@ -50,7 +51,7 @@ fn send(skb: Skb, cx: &mut Context) -> Step {
         if cx.is_on(CONFIG_DEBUG) {
             log_delivery(cx);
         }
-        deliver::to_pod(skb, cx)
+        route::route_to_pod(skb, cx)
     } else if cx.conn.is_reply() && cx.conn.is_translated() && cx.conn.entry.ifindex != 0 {
         route::route_to_client(skb, cx)
     } else {

@@ -3,7 +3,7 @@
 use aya_ebpf::{
     EbpfContext as _,
     bindings::bpf_sock_addr,
-    helpers::{bpf_get_netns_cookie, bpf_get_socket_cookie, bpf_set_retval},
+    helpers::{bpf_get_current_ancestor_cgroup_id, bpf_get_netns_cookie, bpf_get_socket_cookie, bpf_set_retval},
     programs::SockAddrContext,
 };
 use aya_log_ebpf::info;
@@ -23,8 +23,8 @@ use crate::table::service::Services;
 
 const TRANSLATED: u32 = Metric::Connect as u32;
 const IPPROTO_MPTCP: u32 = 262;
-/// `TCP_ESTABLISHED`, which is also the state of a connected UDP socket.
-const CONNECTED: u32 = 1;
+/// Levels of the cgroup hierarchy in which the pods' cgroup is looked for.
+const CGROUP_DEPTH_MAX: i32 = 16;
 
 /// The verdict of a socket hook: the call proceeds, or fails with this `errno`.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
     pub fn connect(&self) -> SockVerdict {
         let dst = self.destination();
         let mut chosen = ChosenBackend::default();
-        match choose_backend(self.0, &dst, true, &mut chosen) {
+        match choose_backend(self.0, &dst, &mut chosen) {
             Lookup::Backend => {
                 if dst.proto == PROTO_UDP {
                     self.remember(&dst, &chosen);
@@ -110,13 +110,16 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
     pub fn send(&self) -> SockVerdict {
         let dst = Destination { proto: PROTO_UDP, ..self.destination() };
         let mut chosen = ChosenBackend::default();
-        match choose_backend(self.0, &dst, false, &mut chosen) {
+        match choose_backend(self.0, &dst, &mut chosen) {
             Lookup::Backend => {
                 self.remember(&dst, &chosen);
                 count(Metric::SendMsg);
                 self.redirect(&dst, &chosen)
             }
-            Lookup::NotService => SockVerdict::Pass,
+            Lookup::NotService => {
+                note_direct(self.0.sock_addr, &dst);
+                SockVerdict::Pass
+            }
             Lookup::OtherPort => self.refuse(&dst, &chosen, Metric::Rejected),
             Lookup::NoBackend => self.refuse(&dst, &chosen, Metric::DropNoBackend),
             Lookup::Raced => self.refuse(&dst, &chosen, Metric::DropBackendRace),
@@ -131,8 +134,8 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
         if last.service != 0 && last.backend == addr && last.backend_port == port {
             self.write(&last.addr, last.port);
         } else if proto == PROTO_UDP && last.service != 0 {
-            let earlier = UDP_ORIGIN.read_or_default(self.udp_key(addr, port));
-            if earlier.service != 0 {
+            let earlier = UDP_ORIGIN.read_or_default(udp_key(self.0, addr, port, false));
+            if earlier.port.get() != 0 {
                 self.write(&earlier.addr, earlier.port);
             }
         }
@@ -241,7 +244,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
         // SAFETY: the context's socket is valid.
         let _ = unsafe { SOCK_ORIGIN.delete((*self.0.sock_addr).__bindgen_anon_1.sk) };
         if dst.proto == PROTO_UDP {
-            let _ = UDP_ORIGIN.remove(self.udp_key(dst.addr, dst.port));
+            let _ = UDP_ORIGIN.remove(udp_key(self.0, dst.addr, dst.port, false));
         }
     }
 
@@ -255,11 +258,12 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
         if same && same_backend && held.row == chosen.row {
             return;
         }
-        if !same || !same_backend {
+        if !chosen.is_previous {
             self.note_translation(dst, chosen);
         }
-        if held.service != 0 && !same_backend {
-            self.store_udp_origin(held);
+        if !same || !same_backend {
+            set_aside(self.0.sock_addr, held, false);
+            set_aside(self.0.sock_addr, held, true);
         }
         self.store(dst, chosen);
     }
@@ -272,20 +276,39 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
             report_call(self.0.sock_addr, dst, chosen, 0);
         }
     }
+}
 
-    /// Stores an earlier translation.
-    #[inline(never)]
-    fn store_udp_origin(&self, held: &SockOrigin) {
-        let origin = Origin { addr: held.addr, port: held.port, pad: [0; 2], service: held.service };
-        let _ = UDP_ORIGIN.write(self.udp_key(held.backend, held.backend_port), origin, 0);
+/// Stores one direction of an earlier translation. Replacing an entry in a full table would evict
+/// others, so only changes are written.
+#[global]
+fn set_aside(ctx: *mut bpf_sock_addr, held: &SockOrigin, is_frontend: bool) {
+    let (frontend, backend) = ((&held.addr, held.port), (&held.backend, held.backend_port));
+    let (from, to) = if is_frontend { (frontend, backend) } else { (backend, frontend) };
+    let key = udp_key(&SockAddrContext::new(ctx), *from.0, from.1, is_frontend);
+    let other = Origin { addr: *to.0, port: to.1, pad: 0, row: held.row };
+    if held.backend_port.get() != 0 && UDP_ORIGIN.read_or_default(key) != other {
+        let _ = UDP_ORIGIN.write(key, other, 0);
     }
+}
 
-    #[inline(always)]
-    fn udp_key(&self, backend: Ip, port: Be16) -> UdpOriginKey {
-        // SAFETY: the helper reads the context that it is given.
-        let cookie = unsafe { bpf_get_socket_cookie(self.0.as_ptr()) };
-        UdpOriginKey { cookie, backend, port, pad: [0; 6] }
+/// A socket that sends to a backend's own address must see that address in the replies.
+#[global]
+fn note_direct(ctx: *mut bpf_sock_addr, dst: &Destination) {
+    let socket = SockAddrContext::new(ctx);
+    // SAFETY: as for `stored`.
+    let Some(held) = (unsafe { SOCK_ORIGIN.get_ptr_mut(&socket).as_mut() }) else { return };
+    if held.backend == dst.addr && held.backend_port == dst.port {
+        set_aside(ctx, held, true);
+        (held.port, held.backend_port) = (Be16::new(0), Be16::new(0));
     }
+    let _ = UDP_ORIGIN.remove(udp_key(&socket, dst.addr, dst.port, false));
+}
+
+#[inline(always)]
+fn udp_key(ctx: &SockAddrContext, addr: Ip, port: Be16, is_frontend: bool) -> UdpOriginKey {
+    // SAFETY: the helper reads the context that it is given.
+    let cookie = unsafe { bpf_get_socket_cookie(ctx.as_ptr()) };
+    UdpOriginKey { cookie, addr, port, is_frontend: is_frontend.into(), pad: 0 }
 }
 
 /// Reports the outcome of a call: a refusal reason, 0 for a translation, or [`Metric::Connect`] for
@@ -357,18 +380,18 @@ fn origin(dst: &Destination, chosen: &ChosenBackend) -> SockOrigin {
     }
 }
 
-/// A UDP socket's backend, if its latest translation was for this destination.
-#[inline(always)]
-fn previous(ctx: &SockAddrContext, dst: &Destination) -> Previous {
+/// Finds the backend that a UDP socket has last used for a destination.
+#[global]
+fn find_last_backend(ctx: *mut bpf_sock_addr, dst: &Destination, last: &mut ChosenBackend) {
+    let socket = SockAddrContext::new(ctx);
     // SAFETY: as for `stored`.
-    let held = if dst.proto == PROTO_UDP { unsafe { SOCK_ORIGIN.get_ptr_mut(ctx).as_ref() } } else { None };
-    let held = held.filter(|held| held.service != 0 && held.addr == dst.addr && held.port == dst.port);
-    held.map_or_else(Previous::default, |held| Previous {
-        known: true,
-        addr: held.backend,
-        port: held.backend_port,
-        row: held.row,
-    })
+    let Some(held) = (unsafe { SOCK_ORIGIN.get_ptr_mut(&socket).as_ref() }) else { return };
+    if held.addr == dst.addr && held.port == dst.port {
+        (last.addr, last.port, last.row) = (held.backend, held.backend_port, held.row);
+    } else {
+        let earlier = UDP_ORIGIN.read_or_default(udp_key(&socket, dst.addr, dst.port, true));
+        (last.addr, last.port, last.row) = (earlier.addr, earlier.port, earlier.row);
+    }
 }
 
 #[inline(always)]
@@ -392,6 +415,8 @@ struct ChosenBackend {
     port: Be16,
     /// Whether the service chooses backends by their connections.
     is_counted: bool,
+    /// Whether the socket has used it for this destination before.
+    is_previous: bool,
     service: u32,
     row: u32,
 }
@@ -433,24 +458,21 @@ fn find_called_service(ctx: *mut bpf_sock_addr, dst: &Destination, found: &mut F
     if is_service_address(&services, dst.addr) { Lookup::OtherPort } else { Lookup::NotService }
 }
 
-/// Chooses a backend of the service: the previous one while it is listed, or by the affinity of the
-/// caller's network namespace.
+/// Chooses a backend of the service: the one in `picked` while it is listed, or by the affinity of
+/// the caller's network namespace.
 #[global]
-fn choose_from_service(
-    ctx: *mut bpf_sock_addr,
-    found: &mut FoundService,
-    dst: &Destination,
-    picked: &mut ChosenBackend,
-) -> Lookup {
+fn choose_from_service(ctx: *mut bpf_sock_addr, found: &mut FoundService, picked: &mut ChosenBackend) -> Lookup {
     // SAFETY: the helper reads the context that it is given.
     let client = Ip::of_cookie(unsafe { bpf_get_netns_cookie(ctx.cast()) });
     let mut services = Services::OUTSIDE;
     if is_hashed(&found.picked.frontend, true) {
         services.hash = config().map_or(-1, |config| socket_hash(&found.key, &client, config).into());
     }
-    match pick(&services, &found.key, &mut found.picked, &client, previous(&SockAddrContext::new(ctx), dst)) {
+    let last = Previous { known: picked.port.get() != 0, addr: picked.addr, port: picked.port, row: picked.row };
+    match pick(&services, &found.key, &mut found.picked, &client, last) {
         Selection::Backend => {
             let Selected { row, backend, frontend } = &found.picked;
+            picked.is_previous = picked.port == backend.port && picked.addr == backend.addr;
             (picked.addr, picked.port, picked.service, picked.row) =
                 (backend.addr, backend.port, backend.service, *row);
             picked.is_counted = frontend.flags & SVC_LEAST_CONNECTIONS != 0;
@@ -465,25 +487,41 @@ fn choose_from_service(
     }
 }
 
-/// Whether the call is left to `pod_egress`, which translates each packet. That includes `sendto`
-/// on a connected UDP socket, which only accepts replies from the service's address.
+/// Whether the call is left to `pod_egress`, which translates each packet that leaves its pod
+/// (ADR 298).
 #[global]
-fn is_per_packet(ctx: *mut bpf_sock_addr, proto: u32, connects: u32) -> bool {
+fn is_per_packet(ctx: *mut bpf_sock_addr, proto: u32) -> bool {
     // SAFETY: the helper reads the context that it is given.
-    let pod = POD_NETNS.read_or_default(unsafe { bpf_get_netns_cookie(ctx.cast()) });
-    // SAFETY: the context and its socket are valid for the whole program.
-    let is_connected = || unsafe { (*(*ctx).__bindgen_anon_1.sk).state } == CONNECTED;
-    pod.is_per_packet != 0 || (pod.endpoint != 0 && proto == u32::from(PROTO_UDP) && (connects != 0 || is_connected()))
+    let netns = unsafe { bpf_get_netns_cookie(ctx.cast()) };
+    let Some(config) = config().filter(|config| config.netns_cookie != netns && config.pods_cgroup != 0) else {
+        return false;
+    };
+    let pod = POD_NETNS.read_or_default(netns);
+    if pod.endpoint == 0 {
+        // A network namespace inside a pod has its own addresses and routes.
+        // SAFETY: the helper takes no pointer.
+        return (0..CGROUP_DEPTH_MAX)
+            .any(|level| unsafe { bpf_get_current_ancestor_cgroup_id(level) } == config.pods_cgroup);
+    }
+    // A socket that an earlier version has translated keeps its backends.
+    // SAFETY: the pointer is not used.
+    let is_new = || unsafe { SOCK_ORIGIN.get_ptr_mut(&SockAddrContext::new(ctx)) }.is_null();
+    pod.is_per_packet != 0 || (proto == u32::from(PROTO_UDP) && is_new())
 }
 
 /// Chooses a backend for a call.
 #[inline(always)]
-fn choose_backend(ctx: &SockAddrContext, dst: &Destination, connects: bool, chosen: &mut ChosenBackend) -> Lookup {
+fn choose_backend(ctx: &SockAddrContext, dst: &Destination, chosen: &mut ChosenBackend) -> Lookup {
     let mut found = FoundService::default();
     match find_called_service(ctx.sock_addr, dst, &mut found) {
         Lookup::NotService => Lookup::NotService,
-        _ if is_per_packet(ctx.sock_addr, dst.proto.into(), connects.into()) => Lookup::NotService,
-        Lookup::Backend => choose_from_service(ctx.sock_addr, &mut found, dst, chosen),
+        _ if is_per_packet(ctx.sock_addr, dst.proto.into()) => Lookup::NotService,
+        Lookup::Backend => {
+            if dst.proto == PROTO_UDP {
+                find_last_backend(ctx.sock_addr, dst, chosen);
+            }
+            choose_from_service(ctx.sock_addr, &mut found, chosen)
+        }
         other => other,
     }
 }

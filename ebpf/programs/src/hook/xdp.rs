@@ -16,7 +16,6 @@ use skep_logic::{
 use crate::context::Context;
 use crate::kernel::skb::succeeded;
 use crate::maps::count_bytes;
-use crate::pipeline::route::reply_flags;
 use crate::pipeline::translate::service::is_backend_listed;
 use crate::table::conntrack::{find_connection, now, update_connection};
 
@@ -70,10 +69,15 @@ fn transmit(ctx: *mut xdp_md, cx: &mut Context) -> u32 {
     // SAFETY: the context is valid for the whole program.
     let (mut frame, len) = (Frame(ctx), unsafe { bpf_xdp_get_buff_len(ctx) } as u32);
     let (to, ifindex) = (&cx.conn.entry.to, cx.conn.entry.ifindex);
-    let route = cx.route.ask(ifindex, &to.src, &to.dst, len.wrapping_sub(ETH_LEN as u32).min(u16::MAX.into()) as u16);
-    let flags = if cx.conn.is_reply() { reply_flags(cx.ip.v4) } else { 0 };
+    let route = cx.route.ask_for(
+        ifindex,
+        &cx.ip,
+        &cx.flow.tuple,
+        to,
+        len.wrapping_sub(ETH_LEN as u32).min(u16::MAX.into()) as u16,
+    );
     if has_partial_checksum(&frame, &cx.ip)
-        || !route.find_with_neighbour(ctx.cast(), &to.dst, flags)
+        || !route.find_with_neighbour(ctx.cast(), &to.dst, 0)
         || route.fib.ifindex != ifindex
     {
         return xdp_action::XDP_PASS;

@@ -2,13 +2,15 @@
 
 use aya_ebpf::bindings::{
     BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_NOT_FWDED,
-    BPF_FIB_LOOKUP_SKIP_NEIGH, bpf_fib_lookup, bpf_redir_neigh,
+    BPF_FIB_LKUP_RET_PROHIBIT, BPF_FIB_LKUP_RET_UNREACHABLE, BPF_FIB_LKUP_RET_UNSUPP_LWT, BPF_FIB_LOOKUP_SKIP_NEIGH,
+    bpf_fib_lookup, bpf_redir_neigh,
 };
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use aya_ebpf::cty::c_void;
 use aya_ebpf::helpers::{self, bpf_redirect_neigh};
-use skep_abi::{Ip, Ip4, RouteKey};
+use skep_abi::{Ip, Ip4, PROTO_ICMP, PROTO_ICMPV6, RouteKey, Tuple};
 use skep_global::global;
+use skep_logic::{Cause, IpHeader};
 
 use crate::kernel::skb::Skb;
 use crate::maps::{ROUTE_MTU, config};
@@ -36,6 +38,7 @@ impl Route {
     pub fn ask(&mut self, ifindex: u32, src: &Ip, dst: &Ip, len: u16) -> &mut Self {
         let fib = &mut self.fib;
         (fib.ifindex, fib.__bindgen_anon_1.tot_len, fib.__bindgen_anon_2.flowinfo) = (ifindex, len, 0);
+        (fib.l4_protocol, fib.sport, fib.dport) = (0, 0, 0);
         if dst.is_v4() {
             fib.family = AF_INET;
             (fib.__bindgen_anon_3.ipv4_src, fib.__bindgen_anon_4.ipv4_dst) = (src.v4().to_ne(), dst.v4().to_ne());
@@ -43,6 +46,18 @@ impl Route {
             fib.family = AF_INET6;
             fib.__bindgen_anon_3.ipv6_src = src.words();
             fib.__bindgen_anon_4.ipv6_dst = dst.words();
+        }
+        self
+    }
+
+    /// As [`Route::ask`], with all that `ip rule` and multipath routes select by. Linux routes
+    /// between DNAT and SNAT, so the source is that of `from`, and the destination that of `to`.
+    #[inline(always)]
+    pub fn ask_for(&mut self, ifindex: u32, ip: &IpHeader, from: &Tuple, to: &Tuple, len: u16) -> &mut Self {
+        let fib = &mut self.ask(ifindex, &from.src, &to.dst, len).fib;
+        (fib.l4_protocol, fib.__bindgen_anon_2.flowinfo) = (ip.proto, ip.flow_info());
+        if !matches!(ip.proto, PROTO_ICMP | PROTO_ICMPV6) {
+            (fib.sport, fib.dport) = (from.src_port.to_ne() as u16, to.dst_port.to_ne() as u16);
         }
         self
     }
@@ -80,6 +95,30 @@ impl Route {
         self.result < 0 || matches!(self.result as u32, BPF_FIB_LKUP_RET_NOT_FWDED | BPF_FIB_LKUP_RET_FWD_DISABLED)
     }
 
+    /// Whether the route has an encapsulation, as those through the tunnel do.
+    #[inline(always)]
+    pub const fn is_encapsulated(&self) -> bool {
+        self.result as u32 == BPF_FIB_LKUP_RET_UNSUPP_LWT
+    }
+
+    /// The error that a router sends after this lookup, if any.
+    #[inline(always)]
+    pub fn failure(&self) -> Option<Cause> {
+        match self.result as u32 {
+            BPF_FIB_LKUP_RET_FRAG_NEEDED => Some(Cause(self.exceeded_mtu())),
+            BPF_FIB_LKUP_RET_NOT_FWDED => Some(Cause::NO_ROUTE),
+            BPF_FIB_LKUP_RET_UNREACHABLE => Some(Cause::UNREACHABLE),
+            BPF_FIB_LKUP_RET_PROHIBIT => Some(Cause::PROHIBITED),
+            _ => None,
+        }
+    }
+
+    /// Fails the lookup, because the packet exceeds an MTU.
+    #[inline(always)]
+    pub const fn exceed(&mut self, mtu: u16) {
+        (self.fib.__bindgen_anon_1.mtu_result, self.result) = (mtu, BPF_FIB_LKUP_RET_FRAG_NEEDED as i32);
+    }
+
     /// The route's MTU if the packet exceeds it; otherwise 0.
     #[inline(always)]
     pub fn exceeded_mtu(&self) -> u16 {
@@ -95,8 +134,15 @@ impl Route {
     #[inline(always)]
     pub fn next_hop(&self) -> Ip {
         // SAFETY: all members are integers.
-        let next = unsafe { self.fib.__bindgen_anon_4.ipv6_dst };
-        if self.fib.family == AF_INET { Ip::from_v4(Ip4::from_ne(next[0])) } else { Ip::from_words(next) }
+        address(unsafe { self.fib.__bindgen_anon_4.ipv6_dst }, self.fib.family == AF_INET)
+    }
+
+    /// The host's address for the route, after a lookup with `BPF_FIB_LOOKUP_SRC`. An IPv4 route
+    /// can have an IPv6 gateway, which changes the family in the result.
+    #[inline(always)]
+    pub fn source(&self, v4: bool) -> Ip {
+        // SAFETY: all members are integers.
+        address(unsafe { self.fib.__bindgen_anon_3.ipv6_src }, v4)
     }
 
     /// Sends the packet to the next hop.
@@ -111,6 +157,11 @@ impl Route {
         }
         Err(Stop::REDIRECT)
     }
+}
+
+#[inline(always)]
+const fn address(words: [u32; 4], v4: bool) -> Ip {
+    if v4 { Ip::from_v4(Ip4::from_ne(words[0])) } else { Ip::from_words(words) }
 }
 
 /// Sends the packet out of an interface, and lets the kernel find the next hop.
@@ -142,6 +193,6 @@ fn check_ipv6_mtu(route: &mut Route, dst: &Ip, len: u32) {
     let gateway = if next == *dst { Ip::NONE } else { next };
     let key = Key::new(RouteKey::BITS, RouteKey { ifindex: route.fib.ifindex, metric, gateway, dst: *dst });
     if let Some(&mtu) = ROUTE_MTU.get(&key).filter(|&&mtu| mtu != 0 && len > mtu) {
-        (route.fib.__bindgen_anon_1.mtu_result, route.result) = (mtu as u16, BPF_FIB_LKUP_RET_FRAG_NEEDED as i32);
+        route.exceed(mtu as u16);
     }
 }

@@ -55,6 +55,8 @@ impl Skb {
         ingress_ifindex,
         /// Bytes of a segment's payload; 0 for a single packet.
         gso_size,
+        /// `PACKET_HOST` and the like.
+        pkt_type,
         /// The mark.
         mark,
         /// Whether the kernel has taken a VLAN tag off the frame.
@@ -100,6 +102,20 @@ impl Skb {
     #[inline(always)]
     pub fn is_of_vlan(self) -> bool {
         self.vlan_present() != 0 && self.vlan_tci() & 0x0fff != 0
+    }
+
+    /// Whether the frame has another MAC address, such as that of a macvlan interface above.
+    #[inline(always)]
+    pub fn is_for_other_host(self) -> bool {
+        const PACKET_OTHERHOST: u32 = 3;
+        self.pkt_type() == PACKET_OTHERHOST
+    }
+
+    /// Makes the kernel accept the frame, whichever MAC address it has arrived with.
+    #[inline(always)]
+    pub fn set_for_this_host(self) -> Result<(), Malformed> {
+        const PACKET_HOST: u32 = 0;
+        self.ctx().change_type(PACKET_HOST).map_err(|_| Malformed)
     }
 
     /// Writes bytes. See [`PacketMut::write`] for `changes_sum`.

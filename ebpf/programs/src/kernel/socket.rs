@@ -1,13 +1,13 @@
 //! Lookups of the sockets of the host and of pods.
 
 use aya_ebpf::helpers::{bpf_sk_lookup_udp, bpf_sk_release, bpf_skc_lookup_tcp};
-use skep_abi::{PROTO_TCP, PROTO_UDP, Tuple};
+use skep_abi::{Be16, PROTO_TCP, PROTO_UDP, Tuple};
 use skep_global::global;
 
 use crate::kernel::skb::Skb;
 
 /// The state of a listening socket.
-pub const TCP_LISTEN: u32 = 10;
+const TCP_LISTEN: u32 = 10;
 /// The node's network namespace. The kernel takes any negative id for the packet's own.
 pub const NODE_NETNS: u32 = u32::MAX;
 
@@ -41,4 +41,12 @@ pub fn socket_state(skb: Skb, netns: u32, tuple: &Tuple) -> u32 {
 #[inline(always)]
 pub fn is_connected(skb: Skb, netns: u32, tuple: &Tuple) -> bool {
     !matches!(socket_state(skb, netns, tuple), 0 | TCP_LISTEN)
+}
+
+/// Whether a TCP socket listens at the destination of this tuple, whose source port is cleared.
+#[inline(always)]
+pub fn has_listener(skb: Skb, netns: u32, tuple: &mut Tuple) -> bool {
+    // No connection has this port.
+    tuple.src_port = Be16::new(0);
+    socket_state(skb, netns, tuple) == TCP_LISTEN
 }

@@ -14,7 +14,7 @@ use crate::kernel::tunnel::tunnel_peer;
 use crate::maps::config;
 use crate::rare::fragment::is_release;
 use crate::step::{Step, drop_if};
-use crate::table::address::{IN_CLUSTER, find_egress, find_endpoint, is_node, is_pods, remote, remote_flags};
+use crate::table::address::{IN_CLUSTER, find_egress, find_endpoint, is_pods, remote, remote_flags};
 
 /// A packet from a pod must have that pod's addresses.
 #[inline(always)]
@@ -51,8 +51,6 @@ pub fn from_link(skb: Skb, cx: &mut Context) -> Step {
 /// the cluster, as with direct server return and replies to egress addresses.
 #[inline(always)]
 pub fn from_tunnel(skb: Skb, cx: &mut Context, is_ip: bool) -> Step {
-    /// `PACKET_HOST`. MAC addresses have no meaning inside the tunnel.
-    const FOR_THIS_HOST: u32 = 0;
     // A clone has lost the outer headers. They were checked before it was made.
     if !is_release(skb) {
         if skb.mark() == mark::DECRYPTED {
@@ -66,7 +64,8 @@ pub fn from_tunnel(skb: Skb, cx: &mut Context, is_ip: bool) -> Step {
         drop_if(!may_tunnel(cx), Metric::DropTunnelSource)?;
     }
     find_endpoint(&cx.ip.dst, &mut cx.dst);
-    Ok(skb.ctx().change_type(FOR_THIS_HOST).map_err(|_| Malformed)?)
+    // MAC addresses have no meaning inside the tunnel.
+    Ok(skb.set_for_this_host()?)
 }
 
 #[global]
@@ -119,12 +118,9 @@ pub fn guard_encryption(cx: &Context) -> Step {
     drop_if(to & REMOTE_PODS != 0 || is_exposed, Metric::DropUnencrypted)
 }
 
-/// Checks a packet from another host that is left to the host stack.
+/// Checks a packet from another host that the host stack may forward.
 #[global]
 pub fn guard_transit(cx: &mut Context) -> Step {
-    if is_node(&cx.ip.dst) {
-        return Ok(());
-    }
     // The stack would send a packet to an egress address back to the router. Neighbours ask by
     // ICMPv6.
     if find_egress(&cx.ip.dst, &mut cx.egress) && cx.egress.addr == cx.ip.dst {

@@ -1,5 +1,4 @@
-//! Stage 7: hands the packet over, as a router does: to a local pod, a neighbour or the tunnel. If
-//! its TTL has expired, the host stack gets it instead.
+//! Stage 7: hands the packet over, as a router does: to a local pod, a neighbour or the tunnel.
 
 use skep_abi::{CONFIG_ENCRYPTED, TUNNEL_MAC};
 use skep_global::global;
@@ -41,7 +40,7 @@ pub fn to_tunnel(skb: Skb, cx: &mut Context) -> Step {
 #[inline(always)]
 pub fn hop(mut skb: Skb, cx: &mut Context) -> Step {
     match cx.ip.hops() {
-        ..=1 => Err(Stop::PASS),
+        ..=1 => Err(Stop::EXPIRED),
         hops => Ok(set_hops(&mut skb, &mut cx.ip, hops - 1)?),
     }
 }

@@ -1,7 +1,9 @@
 //! Stage 6: finds the way to another host, by the host's routes but past its stack (ADR 84).
 
-use aya_ebpf::bindings::BPF_FIB_LOOKUP_OUTPUT;
-use skep_abi::{CONFIG_EGRESS, CONFIG_FOREIGN, Metric, REMOTE_NODE, REMOTE_TUNNEL};
+use aya_ebpf::bindings::{BPF_FIB_LOOKUP_DIRECT, BPF_FIB_LOOKUP_OUTPUT, BPF_FIB_LOOKUP_SRC};
+use skep_abi::{
+    CONFIG_CUSTOM_ROUTING, CONFIG_EGRESS, CONFIG_FOREIGN, Ip, Ip4, Metric, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL,
+};
 use skep_global::global;
 use skep_logic::{Transport, set_hops};
 
@@ -11,7 +13,6 @@ use crate::kernel::skb::Skb;
 use crate::maps::{LINKS, SealedMap as _};
 use crate::observe::event::note_decision;
 use crate::pipeline::deliver;
-use crate::rare::answer::report_mtu;
 use crate::rare::split::is_splittable;
 use crate::step::{Step, Stop, drop_if};
 use crate::table::address::{find_egress, find_link, remote};
@@ -24,13 +25,13 @@ const DSR_HOPS: u8 = 255;
 /// answers it, if it is too large, or has no route through an external interface.
 #[global]
 pub fn route_packet(skb: Skb, cx: &mut Context) -> Step {
-    if cx.remote & REMOTE_TUNNEL != 0 {
+    if cx.remote & REMOTE_TUNNEL != 0 && (cx.remote & REMOTE_PODS == 0 || leads_to(skb, cx, cx.overlay)) {
         tunnel(skb, cx)?;
     } else if find(skb, cx) {
         let (is_uplink, leaves) = (LINKS.contains(cx.route.fib.ifindex), cx.is_from_pod() && cx.remote == 0);
         if is_uplink || cx.is_on(CONFIG_FOREIGN) {
             note_decision(skb, cx, Metric::PodToLink);
-            if leaves && cx.is_on(CONFIG_EGRESS) {
+            if leaves && cx.is_on(CONFIG_EGRESS) && !cx.conn.is_reply() {
                 route_to_gateway(skb, cx)?;
             }
             return deliver::to_next_hop(skb, cx, is_uplink && !leaves);
@@ -43,51 +44,123 @@ pub fn route_packet(skb: Skb, cx: &mut Context) -> Step {
 /// Looks up the packet's route.
 #[inline(always)]
 pub fn find(skb: Skb, cx: &mut Context) -> bool {
-    cx.route.ask(skb.ifindex(), &cx.ip.src, &cx.ip.dst, skb.packet_len(&cx.ip)).find(skb, &cx.ip.dst, 0)
+    find_as_linux(skb, cx, skb.packet_len(&cx.ip))
 }
 
-/// Forwards a packet that has the node's address as its source. The host stack would refuse it.
+#[global]
+fn find_as_linux(skb: Skb, cx: &mut Context, len: u16) -> bool {
+    let from = if cx.is_rewritten { &cx.arrived } else { &cx.flow.tuple };
+    cx.route.ask_for(skb.ifindex(), &cx.ip, from, &cx.flow.tuple, len).find(skb, &cx.ip.dst, 0)
+}
+
+/// Delivers the packet to its local pod. If the routes lead elsewhere, the host stack gets it.
+#[inline(always)]
+pub fn route_to_pod(skb: Skb, cx: &mut Context) -> Step {
+    if leads_to(skb, cx, cx.dst.ifindex) { deliver::to_pod(skb, cx) } else { Ok(()) }
+}
+
+/// Whether the route to a pod leads through the interface of Skep's own route.
+#[inline(always)]
+fn leads_to(skb: Skb, cx: &mut Context, ifindex: u32) -> bool {
+    !cx.is_on(CONFIG_CUSTOM_ROUTING) || is_route_unchanged(skb, cx, ifindex)
+}
+
+#[global]
+fn is_route_unchanged(skb: Skb, cx: &mut Context, ifindex: u32) -> bool {
+    let len = if cx.is_rewritten || !cx.ip.unfragmented { ANY_LEN } else { skb.packet_len(&cx.ip) };
+    if find_as_linux(skb, cx, len) { cx.route.fib.ifindex == ifindex } else { cx.route.is_encapsulated() }
+}
+
+/// Finds the address from which the host would send to `cx.conn.entry.to`, by the route of the
+/// packet, and puts it into `cx.egress`. `out` is the outgoing interface, or 0 if that is unknown.
+#[global]
+pub fn find_source(skb: Skb, cx: &mut Context, out: u32) -> bool {
+    let (to, route, v4) = (&cx.conn.entry.to, &mut cx.route, cx.ip.v4);
+    let from = if cx.src.ifindex == 0 { skb.ifindex() } else { cx.src.ifindex };
+    if route.ask_for(from, &cx.ip, &cx.flow.tuple, to, ANY_LEN).find(skb, &to.dst, BPF_FIB_LOOKUP_SRC)
+        && (out == 0 || out == route.fib.ifindex)
+    {
+        cx.egress.addr = route.source(v4);
+        let is_link_local = cx.egress.addr.0[0] == 0xfe;
+        if !is_link_local && cx.egress.addr != to.dst.any() {
+            return true;
+        }
+    }
+    // The kernel lacks the flag, or the host stack has taken another route.
+    let is_routed = out == 0 && route.ask(from, &cx.ip.src, &to.dst, ANY_LEN).find(skb, &to.dst, 0);
+    let is_found = find_link(if is_routed { route.fib.ifindex } else { out }, &mut cx.link);
+    cx.egress.addr = cx.link.addr(v4);
+    is_found && !cx.egress.addr.is_none()
+}
+
+/// Forwards a packet that has the node's address as its source.
 #[inline(always)]
 pub fn route_to_backend(skb: Skb, cx: &mut Context) -> Step {
-    match route_packet(skb, cx) {
-        Ok(()) if cx.remote & REMOTE_TUNNEL == 0 && cx.route.exceeded_mtu() != 0 => {
-            report_mtu(skb, cx, cx.route.exceeded_mtu())
-        }
-        Ok(()) | Err(Stop::PASS) => Err(Metric::DropNoRoute.into()),
-        sent => sent,
-    }
+    route_packet(skb, cx).and(Err(Stop::UNROUTED))
 }
 
-/// Sends a reply through its client's interface if that has a route, and otherwise by the node's
-/// routes: the interface may have been replaced, or routing may be asymmetric.
+/// Forwards a reply by the node's routes. Instead of the default route of another interface, it
+/// takes a route of its client's interface.
 #[global]
 pub fn route_to_client(skb: Skb, cx: &mut Context) -> Step {
-    let (ip, route, ifindex) = (&cx.ip, &mut cx.route, cx.conn.entry.ifindex);
-    let len = if ip.unfragmented { skb.packet_len(ip) } else { ANY_LEN };
-    if route.ask(ifindex, &ip.src, &ip.dst, len).find(skb, &ip.dst, reply_flags(ip.v4)) {
-        // An IPv6 route through another interface's router yields to this interface's own router.
-        if route.fib.ifindex != ifindex
-            && !ip.v4
-            && route.next_hop() != ip.dst
-            && find_link(ifindex, &mut cx.link)
-            && !cx.link.gateway_v6.is_none()
-        {
-            (route.fib.ifindex, route.fib.__bindgen_anon_4.ipv6_dst) = (ifindex, cx.link.gateway_v6.words());
-        }
-    } else if route.exceeded_mtu() != 0 || !route.ask(skb.ifindex(), &ip.src, &ip.dst, len).find(skb, &ip.dst, 0) {
-        return match route.exceeded_mtu() {
-            0 => deliver::hop(skb, cx).and_then(|()| redirect_unrouted(ifindex)),
-            mtu => report_mtu(skb, cx, mtu),
+    let (ifindex, len) = (cx.conn.entry.ifindex, if cx.ip.unfragmented { skb.packet_len(&cx.ip) } else { ANY_LEN });
+    let is_direct = find_as_linux(skb, cx, len) && cx.route.fib.ifindex == ifindex;
+    let is_own = !is_direct && has_own_route(skb, cx);
+    let is_routed = is_direct
+        || if is_own {
+            find_as_linux(skb, cx, len)
+        } else {
+            find_by_interface(skb, cx, len) || (cx.route.exceeded_mtu() == 0 && find_as_linux(skb, cx, len))
         };
+    if is_routed {
+        deliver::to_next_hop(skb, cx, cx.route.fib.ifindex == ifindex && ifindex != cx.overlay)
+    } else if (!is_own && cx.route.is_local()) || cx.route.is_encapsulated() {
+        deliver::hop(skb, cx).and_then(|()| redirect_unrouted(ifindex))
+    } else {
+        Err(Stop::UNROUTED)
     }
-    deliver::to_next_hop(skb, cx, cx.route.fib.ifindex == ifindex && ifindex != cx.overlay)
 }
 
-/// The flags for the route lookup of a reply. For IPv6, `BPF_FIB_LOOKUP_OUTPUT` ignores rules by
-/// source address. Without it, the lookup still prefers the interface among routes of one metric.
-#[inline(always)]
-pub const fn reply_flags(v4: bool) -> u32 {
-    if v4 { BPF_FIB_LOOKUP_OUTPUT } else { 0 }
+/// Whether a route or a rule treats the packet otherwise than the main table's default route does.
+#[global]
+fn has_own_route(skb: Skb, cx: &mut Context) -> bool {
+    if !find_as_linux(skb, cx, ANY_LEN) {
+        // The kernel reports some rules that reject as a missing route.
+        return !cx.route.is_local()
+            || cx.route.ask(skb.ifindex(), &cx.ip.src, &cx.ip.dst, ANY_LEN).find(
+                skb,
+                &cx.ip.dst,
+                BPF_FIB_LOOKUP_DIRECT,
+            );
+    }
+    let ifindex = cx.route.fib.ifindex;
+    // Only a default route leads to these reserved addresses (RFC 1112, RFC 4291).
+    cx.key.dst = if cx.ip.v4 { Ip::from_v4(Ip4([240, 255, 0, 1])) } else { Ip::from_words([0x40, 0, 0, 1]) };
+    cx.key.src = cx.route.next_hop();
+    !(cx.route.ask(skb.ifindex(), &cx.ip.src, &cx.key.dst, ANY_LEN).find(skb, &cx.key.dst, BPF_FIB_LOOKUP_DIRECT)
+        && cx.route.fib.ifindex == ifindex
+        && cx.route.next_hop() == cx.key.src)
+}
+
+/// Looks up the route of a reply as for a socket that is bound to its address and interface.
+#[global]
+fn find_by_interface(skb: Skb, cx: &mut Context, len: u16) -> bool {
+    let (ip, route, ifindex) = (&cx.ip, &mut cx.route, cx.conn.entry.ifindex);
+    // For IPv6, the flag ignores rules by source address. Without it, the lookup still prefers the
+    // interface among routes of one metric.
+    if !route.ask(ifindex, &ip.src, &ip.dst, len).find(skb, &ip.dst, if ip.v4 { BPF_FIB_LOOKUP_OUTPUT } else { 0 }) {
+        return false;
+    }
+    // An IPv6 route through another interface's router yields to this interface's own router.
+    if route.fib.ifindex != ifindex
+        && !ip.v4
+        && route.next_hop() != ip.dst
+        && find_link(ifindex, &mut cx.link)
+        && !cx.link.gateway_v6.is_none()
+    {
+        (route.fib.ifindex, route.fib.__bindgen_anon_4.ipv6_dst) = (ifindex, cx.link.gateway_v6.words());
+    }
+    true
 }
 
 /// Sends a pod's packet to the node that has its egress address, if that is another one.
@@ -113,8 +186,11 @@ pub fn route_unchanged(mut skb: Skb, cx: &mut Context) -> Step {
     // Many routers send errors with the TTL that marks other packets, so errors keep theirs.
     let is_error = cx.flow.transport == Transport::Error;
     cx.egress.via = cx.conn.entry.to.dst;
-    let is_sent = (cx.ip.hops() != DSR_HOPS || is_error) && send_via(skb, cx) == Err(Stop::REDIRECT);
-    drop_if(!is_sent, Metric::DropNoRoute)?;
+    drop_if(cx.ip.hops() == DSR_HOPS && !is_error, Metric::DropNoRoute)?;
+    match send_via(skb, cx) {
+        Err(Stop::REDIRECT) => {}
+        failed => return failed.and(Err(Metric::DropNoRoute.into())),
+    }
     note_decision(skb, cx, Metric::DsrForward);
     if !is_error {
         set_hops(&mut skb, &mut cx.ip, DSR_HOPS)?;
@@ -145,7 +221,8 @@ fn find_via(skb: Skb, cx: &mut Context) -> bool {
 /// Sends the packet through the tunnel, if it fits.
 #[inline(always)]
 fn tunnel(skb: Skb, cx: &mut Context) -> Step {
-    if exceeded_tunnel_mtu(skb, cx) != 0 {
+    if let mtu @ 1.. = exceeded_tunnel_mtu(skb, cx) {
+        cx.route.exceed(mtu);
         return Ok(());
     }
     note_decision(skb, cx, Metric::PodToTunnel);

@@ -1,9 +1,12 @@
 //! Stage 3: finds and updates the packet's connection. Later stages add connections through it.
 
-use skep_abi::{Be16, CT_CHAINED, CT_COUNTERS, CT_SNAT, CtKind, Metric, PROTO_TCP, REMOTE_PODS, TcProgram};
+use skep_abi::{
+    Be16, CT_CHAINED, CT_COUNTERS, CT_SNAT, CtKind, Metric, PROTO_TCP, PROTO_UDP, REMOTE_PODS, TcProgram, Tuple,
+};
 use skep_global::global;
 use skep_logic::{
-    PORT_TRIES, TCP_ACK, TCP_SYN, Transport, first_status, is_closed, is_reopenable, is_tentative, snat_port,
+    PORT_TRIES, TCP_ACK, TCP_SYN, Transport, UNPRIVILEGED, first_status, is_closed, is_reopenable, is_tentative,
+    may_keep_port, snat_port,
 };
 
 use crate::context::Context;
@@ -15,15 +18,15 @@ use crate::step::{Step, drop_if};
 use crate::table::address::{is_node, remote_flags};
 use crate::table::backend::{answered, attempted, seed};
 use crate::table::conntrack::{
-    Added, abandon, claim, commit, find_connection, may_be_tracked, now, reserve, update_connection,
+    Added, abandon, claim, commit, connections_of, find_connection, may_be_tracked, now, reserve, update_connection,
 };
 use crate::table::policy::peer;
 use crate::table::service::is_frontend;
 
 /// From this attempt on, a new connection takes the port of a closed one.
 const TRIES_FREE: u32 = 2;
-/// Lower ports are privileged. Some servers, such as NFS, accept no others.
-const UNPRIVILEGED: u16 = 1_024;
+/// A pod with this many connections keeps no port of the reserve.
+const BUSY_CONNECTIONS: i32 = 256;
 
 // Groups of owners. Namespaces follow, by their hash, and then the members of all groups.
 const OUTSIDE: u32 = 0;
@@ -155,19 +158,19 @@ fn allocate_port(skb: Skb, cx: &mut Context) -> Added {
     if config().is_none_or(|config| config.nat_port_min > config.nat_port_max) || cx.conn.entry.to.src.is_none() {
         return Added::Taken;
     }
-    // A client must not choose a port on the node's address: a host listener might use it later.
-    // A local pod gets a new port, so that its direct connections to the backend rarely collide.
+    if cx.flow.is_generic() {
+        return if has_rival(cx, false, false) { Added::Taken } else { reserve(&cx.new.original, &cx.conn) };
+    }
     let may_keep = cx.conn.entry.flags & CT_SNAT == 0 && cx.conn.is(CtKind::SERVICE);
-    let keeps = may_keep && (cx.is_inbound() || cx.new.original.src_port.get() < UNPRIVILEGED);
     for attempt in 0..=PORT_TRIES {
         if attempt > 0 {
             choose_port(cx, attempt - 1);
-        } else if !keeps {
+        } else if !prefers_own_port(cx) {
             continue;
         }
         // A SYN flood must not hold all ports towards a backend.
         let insists = attempt == PORT_TRIES && cx.is_inbound() && cx.flow.is_syn();
-        if !has_rival(cx, attempt == 0 || attempt > TRIES_FREE, insists)
+        if !has_rival(cx, (attempt == 0 && may_keep) || attempt > TRIES_FREE, insists)
             && !is_masqueraded(cx)
             && !has_other_owner(skb, cx)
         {
@@ -182,9 +185,22 @@ fn allocate_port(skb: Skb, cx: &mut Context) -> Added {
 }
 
 #[global]
+fn prefers_own_port(cx: &Context) -> bool {
+    let port = cx.new.original.src_port.get();
+    match cx.conn.entry.kind {
+        CtKind::MASQUERADE => config()
+            .is_some_and(|config| may_keep_port(config, port, connections_of(cx.new.owners[1]) >= BUSY_CONNECTIONS)),
+        // A local pod's direct connections to the backend leave no trace, and would break.
+        CtKind::SERVICE if cx.conn.entry.flags & CT_SNAT == 0 => {
+            cx.is_inbound() || port < UNPRIVILEGED || (cx.ip.proto == PROTO_UDP && cx.remote != 0)
+        }
+        _ => false,
+    }
+}
+
+#[global]
 fn choose_port(cx: &mut Context, attempt: u32) {
-    let port =
-        config().map(|config| snat_port(config, &cx.new.original, cx.conn.is(CtKind::SERVICE), attempt, random()));
+    let port = config().map(|config| snat_port(config, &cx.new.original, cx.conn.entry.kind, attempt, random()));
     cx.conn.entry.to.src_port = port.unwrap_or(Be16::new(0));
 }
 
@@ -203,8 +219,7 @@ fn is_masqueraded(cx: &mut Context) -> bool {
 fn has_other_owner(skb: Skb, cx: &Context) -> bool {
     let to = &cx.conn.entry.to;
     if cx.conn.entry.flags & CT_SNAT != 0 || !(cx.is_inbound() || cx.is_from_pod()) {
-        return is_frontend(&to.src, to.src_port.to_ne(), to.proto.into())
-            || socket_state(skb, NODE_NETNS, &cx.key) != 0;
+        return is_of_host(skb, &cx.key);
     }
     if to.proto != PROTO_TCP || !cx.is_inbound() {
         return false;
@@ -217,4 +232,10 @@ fn has_other_owner(skb: Skb, cx: &Context) -> bool {
     };
     // The socket of a connection that is picked up is that connection's own.
     cx.flow.opens && is_connected(skb, netns, to)
+}
+
+/// Whether a frontend or a socket of the host would get packets with this tuple.
+#[inline(always)]
+pub fn is_of_host(skb: Skb, tuple: &Tuple) -> bool {
+    is_frontend(&tuple.dst, tuple.dst_port.to_ne(), tuple.proto.into()) || socket_state(skb, NODE_NETNS, tuple) != 0
 }

@@ -7,21 +7,22 @@ use skep_logic::{Cause, ETH_LEN, Malformed, Packet as _, PacketMut as _, REPLY_M
 
 use crate::context::Context;
 use crate::kernel::coarse_ns;
-use crate::kernel::fib::ANY_LEN;
 use crate::kernel::skb::{Skb, bounded, redirect, redirect_ingress, redirect_peer};
 use crate::kernel::tunnel::{encapsulate, tunnel_peer};
 use crate::maps::{ANNOUNCED, SealedMap as _};
-use crate::step::{Step, Stop, drop_if};
-use crate::table::address::find_link;
+use crate::step::{Step, Stop};
 
-/// The MTU for [`reject`] if nothing listens at the packet's port.
-pub const CLOSED_PORT: u16 = 0;
 const TCP_LEN: usize = 20;
 
-/// Turns the packet into a RST or an ICMP error, and sends that back. `mtu` is the exceeded MTU.
+/// Turns the packet into a RST or an ICMP error, and sends that back.
+#[inline(always)]
+pub fn reject(skb: Skb, cx: &mut Context, cause: Cause) -> Step {
+    send_rejection(skb, cx, cause.0)
+}
+
 #[global]
-pub fn reject(skb: Skb, cx: &mut Context, mtu: u16) -> Step {
-    refusal(&skb, &cx.ip, if mtu == CLOSED_PORT { Cause::Port } else { Cause::TooBig(mtu) }, &mut cx.reply)?;
+fn send_rejection(skb: Skb, cx: &mut Context, cause: u16) -> Step {
+    refusal(&skb, &cx.ip, Cause(cause), &mut cx.reply)?;
     if cx.reply.len == 0 {
         return Err(Stop::CONSUMED);
     }
@@ -33,19 +34,6 @@ pub fn reject(skb: Skb, cx: &mut Context, mtu: u16) -> Step {
     replace_frame(skb, &cx.reply)?;
     cx.count(skb, Metric::Rejected);
     send_back(skb, cx)
-}
-
-/// Turns a translated packet into the ICMP error that a router on its path would send. The error
-/// enters at the route's interface, and is translated back like any other. The host stack cannot
-/// do this, because the source is not the sender's address.
-#[global]
-pub fn report_mtu(skb: Skb, cx: &mut Context, mtu: u16) -> Step {
-    // The interface is also set if the neighbour is unknown.
-    cx.route.ask(skb.ifindex(), &cx.ip.src, &cx.ip.dst, ANY_LEN).find_with_neighbour(skb.raw().cast(), &cx.ip.dst, 0);
-    let is_answered = find_link(cx.route.fib.ifindex, &mut cx.link) && reject(skb, cx, mtu) == Err(Stop::REDIRECT);
-    drop_if(!is_answered, Metric::DropNoRoute)?;
-    skb.store(0, &cx.route.fib.smac, false)?;
-    redirect_ingress(cx.route.fib.ifindex)
 }
 
 /// Answers an echo request.

@@ -63,6 +63,12 @@ pub fn find_link(ifindex: u32, link: &mut Link) -> bool {
     LINKS.read(ifindex, link)
 }
 
+/// Whether an interface has no Services and no host firewall.
+#[global]
+pub fn is_secondary(ifindex: u32) -> bool {
+    LINKS.read_or_default(ifindex).is_secondary != 0
+}
+
 /// Finds the gateway of a pod, or an egress address that this node has.
 #[global]
 pub fn find_egress(addr: &Ip, egress: &mut Egress) -> bool {

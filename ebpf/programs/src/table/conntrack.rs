@@ -150,6 +150,12 @@ pub fn may_be_tracked(tuple: &Tuple) -> bool {
     pair(tuple).is_some_and(|counter| unsafe { counter.read_volatile() } != 0)
 }
 
+/// The open connections of one of [`CtRow::owners`].
+#[inline(always)]
+pub fn connections_of(owner: u16) -> i32 {
+    CT_COUNTS.get(0).map_or(0, |counts| counts.owners[usize::from(owner) % CT_COUNTERS])
+}
+
 /// Finds the connection of a tuple. One that has expired is removed instead.
 #[global]
 pub fn find_connection(key: &Tuple, found: &mut Connection, now: u32) -> bool {

@@ -121,8 +121,8 @@ impl Explainer<'_> {
             return Ok(After::End(self.leave(at, "through the tunnel", seen, steps)?));
         }
         let is_own = self.kernel.maps.node_addresses.get(&seen.source.ip().into())? == Some(NODE_OWN);
-        let from = (!is_own).then_some((seen.source.ip(), link));
-        let out = route(seen.destination.ip(), from)?.map_or(link, |route| route.link);
+        let from = (!is_own).then_some((seen.source, link));
+        let out = route(seen.destination, seen.proto, from)?.map_or(link, |route| route.link);
         if self.config.flags & CONFIG_FOREIGN != 0 && self.kernel.maps.links.get(&out)?.is_none() {
             steps.push(step(at, &format!("sends it via {}, which is not the node's own", link_name(out)), Vec::new()));
             return Ok(After::End(forwarded(seen.source, seen.destination, "pod network")));
@@ -159,7 +159,7 @@ impl Explainer<'_> {
     /// The host stack gets a packet from an interface, and decides by its routes.
     fn route_by_stack(&self, link: u32, seen: &Ends, steps: &mut Vec<Step>) -> Result<After, Error> {
         let Ends { source, destination, proto, .. } = *seen;
-        let route = match route(destination.ip(), Some((source.ip(), link)))? {
+        let route = match route(destination, proto, Some((source, link)))? {
             Ok(route) => route,
             Err(why) => {
                 let decision = format!("the host stack has no route from {} to {}", source.ip(), destination.ip());

@@ -200,7 +200,7 @@ fn untranslated((key, [seen_s, _, _, flags]): (Tuple, PolicyFlow)) -> Option<CtI
     let original = if flags & OPENED_BY_FIRST == 0 { key.reversed() } else { key };
     let state = if flags & REPLIED == 0 { CtState::UNACKNOWLEDGED } else { CtState::ESTABLISHED };
     let row = allowed(original, state, (u64::from(seen_s) + 1) * 1_000_000_000);
-    let entry = CtEntry { to: original, kind: CtKind::POLICY, ..CtEntry::default() };
+    let entry = CtEntry { to: original, kind: CtKind::PLAIN, ..CtEntry::default() };
     (flags & !(OPENED_BY_FIRST | REPLIED) == PRESENT).then_some(CtImport { row, entry })
 }
 

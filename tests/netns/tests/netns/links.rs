@@ -9,7 +9,7 @@ use skep_netns::{
     Cluster, LINK, OUTSIDE, OUTSIDE_V6, POD_PORT, Server, Setup, ask, backend, call, call_at, connect_tun, datagrams,
     datagrams_at, node_port, service, there_and_back,
 };
-use skep_testkit::{Netns, wait_until};
+use skep_testkit::Netns;
 
 const PORT: u16 = 30_080;
 const SECOND: &str = "second";
@@ -110,9 +110,8 @@ fn an_interface_without_ethernet_is_served_like_any_other() {
     assert_eq!(missing(), [""; 0]);
     // The repair must put the program back at the start of its chain.
     let index = links.uplinks.subscribe().borrow()[1].index;
-    std::fs::remove_file(node.pin_dir().join(format!("links/l3_egress_{index}"))).unwrap();
-    // It counts as another's program until the kernel has detached it.
-    wait_until("the program to be detached", WITHIN, || Ok(missing() == ["l3_egress"])).unwrap();
+    node.netns.enter(|| skep_netns::detach(node.pin_dir(), &format!("l3_egress_{index}"))).unwrap().unwrap();
+    assert_eq!(missing(), ["l3_egress"]);
     links.take_up(|_| true);
     node.kill();
     node.revive().unwrap();

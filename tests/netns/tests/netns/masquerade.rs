@@ -7,8 +7,11 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use skep_abi::Metric;
 use skep_netmodel::RoutingMode::{Native, Vxlan};
 use skep_netns::{
-    Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, call, call_often, datagrams, moved, there_and_back,
+    Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, call, call_from, call_often, datagrams, forget_flows, moved,
+    there_and_back,
 };
+use skep_testkit::Netns;
+use socket2::{Domain, Socket};
 
 const OUTSIDES: [IpAddr; 2] = [OUTSIDE, OUTSIDE_V6];
 
@@ -31,7 +34,7 @@ fn the_outside_sees_the_node() {
         for (family, to) in OUTSIDES.into_iter().enumerate() {
             let (name, peer, mut stream) = call(&pod.netns, to).unwrap();
             assert_eq!((name.as_str(), peer.ip()), ("outside", node.spec.addresses[family]));
-            assert!((11_000..=29_999).contains(&peer.port()), "{peer}");
+            assert_eq!(peer.port(), stream.local_addr().unwrap().port());
             there_and_back(&mut stream, 1 << 20);
             let block: Vec<u8> = (0..20_000).map(|i: u32| (i >> 3) as u8).collect();
             let socket = datagrams(&pod.netns, 0, to);
@@ -157,6 +160,8 @@ fn whoever_reaches_a_pod_by_its_address_is_answered_from_there() {
     for address in pod.addresses {
         let (name, _, mut stream) = call(&cluster.outside, address).unwrap();
         assert_eq!(name, pod.name);
+        assert_eq!(ask(&datagrams(&cluster.outside, 0, address)).unwrap().0, pod.name);
+        forget_flows(cluster.nodes[0].pin_dir()).unwrap();
         stream.write_all(b"ping").unwrap();
         stream.read_exact(&mut [0; 4]).unwrap();
     }
@@ -176,4 +181,64 @@ fn masqueraded_flows_outlive_the_daemon() {
     stream.read_exact(&mut [0; 4]).unwrap();
     assert_eq!(ask(&socket).unwrap().1, udp_peer);
     assert_eq!(peer.ip(), node.spec.addresses[0]);
+}
+
+#[test]
+fn a_port_is_kept_if_it_is_free_and_else_stays_in_its_class() {
+    let cluster = Cluster::new(&Setup { nodes: 1, pods: 2, ..Setup::default() });
+    for to in OUTSIDES {
+        for (own, class) in [(123, 1..=511), (801, 600..=1_023), (5_060, 1_024..=u16::MAX), (65_000, 1_024..=u16::MAX)]
+        {
+            let [(first, _open), (second, _)] = [0, 1].map(|pod| {
+                let from = &cluster.pod(0, pod).netns;
+                let (_, by_tcp, stream) = call_from(from, own, SocketAddr::new(to, POD_PORT)).unwrap();
+                ([by_tcp.port(), ask(&datagrams(from, own, to)).unwrap().1.port()], stream)
+            });
+            assert_eq!(first, [own; 2]);
+            assert!(second.iter().all(|port| *port != own && class.contains(port)), "{second:?} for {own}");
+        }
+    }
+}
+
+#[test]
+fn a_connection_that_has_lost_its_entry_is_picked_up() {
+    let cluster = Cluster::new(&Setup { nodes: 1, ..Setup::default() });
+    for to in OUTSIDES {
+        let (_, _, mut stream) = call(&cluster.pod(0, 0).netns, to).unwrap();
+        assert_ne!(forget_flows(cluster.nodes[0].pin_dir()).unwrap(), 0);
+        there_and_back(&mut stream, 100_000);
+    }
+}
+
+#[test]
+fn a_protocol_without_ports_has_one_client_for_each_peer_and_the_host_comes_first() {
+    let cluster = Cluster::new(&Setup { nodes: 1, pods: 2, ..Setup::default() });
+    let node = &cluster.nodes[0];
+    for (own, to) in node.spec.addresses.iter().zip(OUTSIDES) {
+        for protocol in [libc::IPPROTO_GRE, libc::IPPROTO_ESP] {
+            let [peer, first, second, host] = [&cluster.outside, &node.pods[0].netns, &node.pods[1].netns, &node.netns]
+                .map(|netns| raw_socket(netns, to, protocol));
+            let exchange = |client: &UdpSocket, len| {
+                let (payload, mut buffer) = (vec![7; len], [0; 4_096]);
+                for (sender, receiver, from, to) in [(client, &peer, *own, to), (&peer, client, to, *own)] {
+                    sender.send_to(&payload, (to, 0)).unwrap();
+                    let (len, seen) = receiver.recv_from(&mut buffer).unwrap();
+                    assert!(seen.ip() == from && buffer[..len].ends_with(&payload), "{protocol} from {seen}");
+                }
+            };
+            let drops = |client: &UdpSocket| moved(node, Metric::DropNatPorts, || client.send_to(&[7; 32], (to, 0))).1;
+            exchange(&first, 32);
+            exchange(&first, 3_000);
+            assert_eq!(drops(&second), 1);
+            exchange(&host, 32);
+            assert_eq!(drops(&first), 1);
+        }
+    }
+}
+
+fn raw_socket(netns: &Netns, like: IpAddr, protocol: i32) -> UdpSocket {
+    let family = Domain::for_address((like, 0).into());
+    let socket = netns.enter(|| Socket::new(family, libc::SOCK_RAW.into(), Some(protocol.into()))).unwrap().unwrap();
+    socket.set_read_timeout(Some(std::time::Duration::from_secs(10))).unwrap();
+    socket.into()
 }

@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 
 use skep_netmodel::{Frontend, FrontendAddress, Protocol, RoutingMode, Scope};
 use skep_netns::{
-    Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, backend, call, call_from, datagrams, datagrams_at, node_port,
-    service, there_and_back,
+    Cluster, Crafted, OUTSIDE, OUTSIDE_V6, POD_PORT, Server, Setup, ask, backend, call, call_from, datagrams,
+    datagrams_at, node_port, service, there_and_back,
 };
 
 const OUTSIDES: [IpAddr; 2] = [OUTSIDE, OUTSIDE_V6];
@@ -117,4 +117,26 @@ fn the_host_can_use_the_port_of_a_flow_that_it_forwards_through_the_tunnel() {
         assert!(moved.ip() == taken.ip() && moved.port() != taken.port(), "{moved}, {taken}");
         assert_eq!([ask(&clients).unwrap().1, ask(&hosts).unwrap().1], [taken, moved]);
     }
+}
+
+#[test]
+fn a_later_server_of_the_host_gets_a_port_that_a_pod_has_chosen() {
+    const PORT: u16 = 5_000;
+    const PEER: u16 = 6_000;
+    let cluster = Cluster::new(&Setup { nodes: 1, ..Setup::default() });
+    let (node, pod) = (&cluster.nodes[0], cluster.pod(0, 0));
+    let own = SocketAddr::new(node.spec.addresses[0], PORT);
+    for tcp in ["S", ""] {
+        let send = || {
+            Crafted::at_uplink("host_egress", (pod.addresses[0], PORT), (OUTSIDE, PEER), tcp)
+                .run(&node.datapath().inspect())
+        };
+        assert_eq!(node.netns.enter(send).unwrap().unwrap()[34..36], PORT.to_be_bytes());
+    }
+    let pods = datagrams(&pod.netns, PORT, OUTSIDE);
+    assert_eq!(ask(&pods).unwrap().1, own);
+    let _server = Server::start_dual(&node.netns, "host", PORT);
+    assert_eq!(ask(&datagrams_at(&cluster.outside, PEER, own)).unwrap().0, "host");
+    assert_eq!(call_from(&cluster.outside, PEER, own).unwrap().0, "host");
+    assert_ne!(ask(&pods).unwrap().1, own);
 }

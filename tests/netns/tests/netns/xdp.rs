@@ -182,8 +182,15 @@ fn auto_mode_attaches_xdp_if_the_driver_supports_it() {
     node.netns.ip(&["link", "add", "bridge", "type", "bridge"]).unwrap();
     let serve = |name: &str, is_veth| {
         let index = node.netns.enter(|| nix::net::if_::if_nametoindex(name).unwrap()).unwrap();
-        node.serve_links(&[Uplink { name: name.to_owned(), index, addresses: Vec::new(), gateway_v6: None, is_veth }])
-            .unwrap();
+        node.serve_links(&[Uplink {
+            name: name.to_owned(),
+            index,
+            addresses: Vec::new(),
+            gateway_v6: None,
+            is_veth,
+            is_secondary: false,
+        }])
+        .unwrap();
         let programs = node.datapath().inspect().programs().unwrap();
         programs
             .iter()

@@ -16,7 +16,7 @@ use crate::maps::config;
 use crate::pipeline::enforce::verdict::{EP_FRONTEND, is_allowed, judge};
 use crate::pipeline::{classify, track};
 use crate::step::Step;
-use crate::table::address::is_node;
+use crate::table::address::{is_node, is_secondary};
 use crate::table::policy::peer;
 use crate::table::service::is_frontend;
 
@@ -54,6 +54,7 @@ fn enter_node_zone(skb: Skb, cx: &mut Context, role: Role) -> bool {
     let directions = if is_at_pod(cx) || role == Role::Frontend { EP_INGRESS } else { !0 };
     let flags = config().map_or(0, |config| config.node_policy()) & directions;
     let applies = flags != 0
+        && !is_secondary(skb.ifindex())
         && match role {
             Role::Receiver => !is_exempt(skb, cx) && is_local(skb, cx),
             // The node is also a router, whose errors are about flows that it does not track.

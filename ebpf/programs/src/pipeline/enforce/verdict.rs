@@ -1,7 +1,7 @@
 //! The verdict on a packet, by its connection or by the policy tables.
 
 use skep_abi::{
-    Be16, CONFIG_FOLLOWED, CT_ALLOWED, CT_DENIED, CT_ONE_WAY, CtKind, FLOW_AUDITED, FLOW_DECIDED, Metric, PROTO_TCP,
+    CONFIG_FOLLOWED, CT_ALLOWED, CT_DENIED, CT_ONE_WAY, CtKind, FLOW_AUDITED, FLOW_DECIDED, Metric, PROTO_TCP,
     REASON_ALLOWED, ZONE_NODE,
 };
 use skep_global::global;
@@ -9,7 +9,7 @@ use skep_logic::{TCP_RST, Transport, Verdict, denied, evaluate, verdict_stamp};
 
 use crate::context::Context;
 use crate::kernel::skb::Skb;
-use crate::kernel::socket::{TCP_LISTEN, is_connected, socket_state};
+use crate::kernel::socket::{has_listener, is_connected};
 use crate::maps::count;
 use crate::observe::event::report_packet;
 use crate::pipeline::track;
@@ -73,13 +73,13 @@ fn judge_flow(skb: Skb, cx: &mut Context) -> Step {
         return verdict;
     }
     verdict?;
-    if cx.conn.is(CtKind::POLICY) {
+    if cx.conn.is(CtKind::PLAIN) {
         cx.conn.release();
     }
     if !cx.conn.is(CtKind::NONE) || cx.flow.tcp_flags & TCP_RST != 0 {
         return Ok(());
     }
-    track::prepare(skb, cx, CtKind::POLICY.0, opener == Opener::Destination);
+    track::prepare(skb, cx, CtKind::PLAIN.0, opener == Opener::Destination);
     cx.new.verdict = CT_ALLOWED;
     cx.conn.entry.flags = if cx.search.dst.flags & EP_FRONTEND == 0 { 0 } else { CT_ONE_WAY };
     let is_full = track::add_as_is(cx) == Err(Metric::DropTableFull.into());
@@ -140,7 +140,5 @@ fn find_opener(skb: Skb, cx: &mut Context) -> Opener {
     if netns == 0 || !is_connected(skb, netns, &cx.key) {
         return Opener::Unknown;
     }
-    // Only a listening socket matches port 0 of the peer.
-    cx.key.src_port = Be16::new(0);
-    if (socket_state(skb, netns, &cx.key) == TCP_LISTEN) == is_source { Opener::Destination } else { Opener::Source }
+    if has_listener(skb, netns, &mut cx.key) == is_source { Opener::Destination } else { Opener::Source }
 }

@@ -6,24 +6,24 @@ use skep_abi::{
     CONFIG_FOREIGN, CONFIG_WATCHED, CT_COUNTED, CT_ENDED, CT_ONE_WAY, CT_SNAT, CtKind, FLOW_FORWARDED, FLOW_REFUSED,
     Metric, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, REMOTE_NODE, REMOTE_PODS,
     SCOPE_EXTERNAL, SVC_DSR, SVC_EXTERNAL, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_SOURCES,
-    SVC_TWO_SCOPES, Source, SvcKey,
+    SVC_TWO_SCOPES, Source, SvcKey, TcProgram,
 };
 use skep_global::global;
 use skep_logic::{
-    Part, Previous, Selection, Transport, find, find_internal, flow_hash, hashed_port, is_certain, is_hashed,
+    Cause, Part, Previous, Selection, Transport, find, find_internal, flow_hash, hashed_port, is_certain, is_hashed,
     is_in_place, is_service_address, pick,
 };
 
 use crate::context::Context;
 use crate::kernel::fib::ANY_LEN;
 use crate::kernel::skb::Skb;
-use crate::maps::{SOURCES, config};
+use crate::maps::{SOURCES, SVC, SealedMap as _, config};
 use crate::observe::event::report_packet;
 use crate::observe::stats::{FLOW, REFUSED, add_stat};
 use crate::pipeline::{classify, route, track};
-use crate::rare::answer::{CLOSED_PORT, echo, reject};
+use crate::rare::answer::{echo, reject};
 use crate::step::Step;
-use crate::table::address::{find_link, is_of_stack, is_pods, remote_flags};
+use crate::table::address::{is_of_stack, is_pods, is_secondary, remote_flags};
 use crate::table::service::Services;
 
 /// The flags of a node port whose backends depend on the client.
@@ -57,7 +57,7 @@ pub fn balance(skb: Skb, cx: &mut Context) -> Step {
         return Ok(());
     }
     if !cx.flow.opens && !cx.conn.is(CtKind::NONE) {
-        return if cx.conn.status.flags & CT_ENDED == 0 { Ok(()) } else { reject(skb, cx, CLOSED_PORT) };
+        return if cx.conn.status.flags & CT_ENDED == 0 { Ok(()) } else { reject(skb, cx, Cause::PORT) };
     }
     if cx.flow.opens || (cx.flow.is_midstream() && (cx.is_inbound() || cx.remote == 0)) {
         connect_to_backend(skb, cx)
@@ -71,6 +71,9 @@ pub fn balance(skb: Skb, cx: &mut Context) -> Step {
 #[global]
 fn connect_to_backend(skb: Skb, cx: &mut Context) -> Step {
     let mut found = find_service(cx);
+    if found != Lookup::Unchanged && cx.hook == TcProgram::HostIngress && is_secondary(skb.ifindex()) {
+        return Ok(());
+    }
     if found == Lookup::Found {
         found = pick_backend(cx);
     }
@@ -101,7 +104,9 @@ fn refuse(skb: Skb, cx: &mut Context, why: Lookup) -> Step {
     }
     let reason = match why {
         // The checksum of a fragmented echo request is not known.
-        Lookup::OtherPort if cx.ip.part == Part::Whole && matches!(cx.ip.proto, PROTO_ICMP | PROTO_ICMPV6) => {
+        Lookup::OtherPort
+            if cx.flow.opens && cx.ip.part == Part::Whole && matches!(cx.ip.proto, PROTO_ICMP | PROTO_ICMPV6) =>
+        {
             return echo(skb, cx);
         }
         Lookup::OtherPort => REASON_UNKNOWN_PORT,
@@ -119,7 +124,23 @@ fn refuse(skb: Skb, cx: &mut Context, why: Lookup) -> Step {
         _ => return Err(Metric::DropBackendRace.into()),
     };
     report_packet(cx, FLOW_REFUSED, reason);
-    reject(skb, cx, CLOSED_PORT)
+    reject(skb, cx, Cause::PORT)
+}
+
+/// Refuses a packet from outside for a closed port of a Service's external address. The host stack
+/// would send it back to the router, which has routed the address to this node.
+#[global]
+pub fn refuse_transit(skb: Skb, cx: &mut Context) -> Step {
+    // Neighbours ask for the address by ICMPv6.
+    let is_discovery = cx.ip.proto == PROTO_ICMPV6 && cx.flow.transport == Transport::Portless && cx.ip.hops() == 255;
+    let loops = SVC.contains(SvcKey::external_address(cx.ip.dst))
+        && !is_discovery
+        && (cx.flow.opens || !cx.is_on(CONFIG_FOREIGN))
+        && (remote_flags(&cx.ip.src) | remote_flags(&cx.ip.dst)) & REMOTE_PODS == 0
+        && !is_secondary(skb.ifindex())
+        && cx.route.ask(skb.ifindex(), &cx.ip.src, &cx.ip.dst, ANY_LEN).find(skb, &cx.ip.dst, 0)
+        && !is_secondary(cx.route.fib.ifindex);
+    if loops { refuse(skb, cx, Lookup::OtherPort) } else { Ok(()) }
 }
 
 /// A router's error about a connection with direct server return may arrive at any node.
@@ -236,17 +257,15 @@ fn prepare_connection(skb: Skb, cx: &mut Context) {
     }
 }
 
-/// A backend outside the cluster sees the address of the interface that leads to it, as from the
-/// node's own sockets.
+/// A backend outside the cluster sees the same address as from the node's own sockets.
 #[inline(always)]
 fn choose_source(skb: Skb, cx: &mut Context) {
     let (Some(config), backend) = (config(), &cx.picked.backend.addr) else { return };
-    let is_external = cx.is_inbound()
-        && remote_flags(backend) & (REMOTE_PODS | REMOTE_NODE) == 0
-        && cx.route.ask(skb.ifindex(), &backend.any(), backend, ANY_LEN).find(skb, backend, 0)
-        && find_link(cx.route.fib.ifindex, &mut cx.link);
+    let is_external =
+        cx.is_inbound() && remote_flags(backend) & (REMOTE_PODS | REMOTE_NODE) == 0 && route::find_source(skb, cx, 0);
+    let own = if cx.ip.v4 { &config.node_v4 } else { &config.node_v6 };
     if !is_external {
-        (cx.link.v4, cx.link.v6) = (config.node_v4, config.node_v6);
+        cx.egress.addr = *own;
     }
-    (cx.conn.entry.to.src, cx.conn.entry.flags) = (cx.link.addr(cx.ip.v4), CT_SNAT);
+    (cx.conn.entry.to.src, cx.conn.entry.flags) = (cx.egress.addr, CT_SNAT);
 }

@@ -1,0 +1,169 @@
+//! Masquerading of pods' packets that leave the cluster, and the flows that it must spare
+//! (ADR 222).
+
+use skep_abi::{CONFIG_EGRESS, CONFIG_MASQUERADE, CT_CHAINED, CT_SNAT, CtKind, CtState, Metric, PROTO_TCP, PROTO_UDP};
+use skep_global::global;
+use skep_logic::{TCP_RST, TCP_SYN, Transport, is_tentative};
+
+use super::rewrite::rewrite_packet;
+use crate::context::Context;
+use crate::kernel::skb::Skb;
+use crate::kernel::socket::has_listener;
+use crate::maps::config;
+use crate::observe::event::note_decision;
+use crate::pipeline::{route, track};
+use crate::step::{Step, drop_if};
+use crate::table::address::{is_of_stack, remote_flags};
+use crate::table::conntrack::{find_connection, generation, may_be_tracked, now};
+
+/// Gives a pod's packet the source address of its route. With `has_egress`, it gets the address in
+/// `cx.egress`.
+#[global]
+pub fn masquerade(skb: Skb, cx: &mut Context, has_egress: bool) -> Step {
+    if !has_egress && !cx.is_on(CONFIG_MASQUERADE) {
+        return Ok(());
+    }
+    drop_if(has_egress && cx.egress.addr.is_none(), Metric::DropNoGateway)?;
+    drop_if(cx.flow.transport == Transport::Truncated || cx.flow.tuple.src != cx.ip.src, Metric::DropMalformed)?;
+    drop_if(cx.flow.transport == Transport::Fragment, Metric::DropFragment)?;
+    drop_if(cx.flow.transport == Transport::Portless && !cx.flow.is_generic(), Metric::DropNatProtocol)?;
+    track::track_packet(cx);
+    // The packet answers a client that has used the pod's own address.
+    if cx.conn.is_reply() {
+        return Ok(());
+    }
+    let out = if has_egress { 0 } else { skb.ifindex() };
+    if !is_current(skb, cx, out) {
+        if !prepare_masquerade(skb, cx, out) {
+            return Ok(());
+        }
+        track::add(skb, cx)?;
+        drop_if(!cx.conn.is(CtKind::MASQUERADE), Metric::DropNatPorts)?;
+    }
+    note_decision(skb, cx, Metric::MasqueradeForward);
+    rewrite_packet(skb, cx)
+}
+
+/// Whether the packet's connection is masqueraded, and can stay as it is. As in netfilter, a new
+/// address or route changes nothing, unless the route leads through another interface. `out` is the
+/// packet's interface, or 0 with an egress address.
+#[global]
+fn is_current(skb: Skb, cx: &mut Context, out: u32) -> bool {
+    if !cx.conn.is(CtKind::MASQUERADE) || (cx.flow.opens && is_contested(skb, cx)) {
+        return false;
+    }
+    if out != 0 && cx.conn.with_row(|row| row.backend) == out && is_of_stack(&cx.conn.entry.to.src) {
+        return true;
+    }
+    let is_same = (out == 0 || route::find_source(skb, cx, out)) && cx.conn.entry.to.src == cx.egress.addr;
+    if is_same {
+        cx.conn.with_row(|row| row.backend = out);
+    }
+    is_same
+}
+
+/// The new connection replaces one that has only the policies' verdict, or is no longer current.
+/// `false` if the packet is not to be masqueraded.
+#[global]
+fn prepare_masquerade(skb: Skb, cx: &mut Context, out: u32) -> bool {
+    cx.conn.entry.to.set(&cx.flow.tuple);
+    let may_open = cx.flow.opens || cx.flow.is_generic() || is_picked_up(skb, cx);
+    if !may_open || (out != 0 && !route::find_source(skb, cx, out)) {
+        return false;
+    }
+    cx.generation = generation();
+    let mut verdict = 0;
+    if !cx.conn.is(CtKind::NONE) {
+        verdict = cx.conn.verdict(cx.generation);
+        cx.conn.release();
+    }
+    track::prepare(skb, cx, CtKind::MASQUERADE.0, false);
+    // A Service's backend may be outside the cluster.
+    let is_chained = may_be_tracked(&cx.flow.tuple) && track::has_rival(cx, false, false) && cx.rival.is_translated();
+    cx.conn.entry.flags = CT_SNAT | if is_chained { CT_CHAINED } else { 0 };
+    (cx.conn.entry.to.src, cx.new.verdict, cx.new.backend) = (cx.egress.addr, verdict, out);
+    true
+}
+
+/// Whether the packet is of a TCP connection that the pod has opened, and that has lost its entry.
+/// With its former port the connection goes on; otherwise its server resets it.
+#[inline(always)]
+fn is_picked_up(skb: Skb, cx: &mut Context) -> bool {
+    cx.key = cx.flow.tuple.reversed();
+    cx.ip.proto == PROTO_TCP
+        && cx.flow.is_midstream()
+        && cx.flow.tcp_flags & (TCP_SYN | TCP_RST) == 0
+        && (cx.conn.is(CtKind::MASQUERADE) || (cx.src.netns != 0 && !has_listener(skb, cx.src.netns, &mut cx.key)))
+}
+
+/// Leaves a packet from outside to the host, if its masqueraded connection has lost its port.
+#[inline(always)]
+pub fn yield_to_host(skb: Skb, cx: &mut Context) {
+    if cx.flow.opens && cx.conn.is(CtKind::MASQUERADE) && cx.conn.is_reply() && is_contested(skb, cx) {
+        cx.conn.release();
+    }
+}
+
+/// Whether a frontend or a server of the host has appeared at a port that the pod has chosen.
+/// Otherwise a pod could take a server's clients by using its port first. UDP sockets at ephemeral
+/// ports do not count: they come and go, and are remapped when they send to the same peer.
+#[global]
+fn is_contested(skb: Skb, cx: &mut Context) -> bool {
+    let (Some(config), tuple) = (config(), &cx.flow.tuple) else { return false };
+    let ([first, last], port) =
+        (config.ephemeral_ports, if cx.conn.is_reply() { tuple.dst_port } else { tuple.src_port });
+    let may_yield = match tuple.proto {
+        PROTO_UDP => !(first..=last).contains(&port.get().into()),
+        _ => cx.conn.is_reply() && is_tentative(cx.conn.status.state),
+    };
+    if !may_yield || tuple.ports() != cx.conn.entry.to.ports() {
+        return false;
+    }
+    cx.key = if cx.conn.is_reply() { *tuple } else { cx.conn.entry.to.reversed() };
+    if !track::is_of_host(skb, &cx.key) {
+        return false;
+    }
+    cx.new.original = cx.key.reversed();
+    !find_connection(&cx.new.original, &mut cx.rival, cx.now)
+}
+
+/// Tracks a flow that a host outside opens to a pod's address, so that replies keep that address.
+#[inline(always)]
+pub fn spare_inbound(skb: Skb, cx: &mut Context) -> Step {
+    let is_new = (cx.flow.opens || cx.flow.is_generic()) && cx.conn.is(CtKind::NONE) && !cx.is_rewritten;
+    if !is_new || !cx.is_on(CONFIG_MASQUERADE | CONFIG_EGRESS) || remote_flags(&cx.ip.src) != 0 {
+        return Ok(());
+    }
+    // The replies of other protocols can be told from requests.
+    let is_needed = cx.ip.proto == PROTO_UDP || cx.flow.is_generic();
+    drop_if(add_plain(skb, cx) == Err(Metric::DropTableFull.into()) && is_needed, Metric::DropTableFull)
+}
+
+/// Tracks the host's own flow of a protocol without ports, in place of a pod's to the same peer.
+#[inline(always)]
+pub fn spare_generic(skb: Skb, cx: &mut Context) {
+    if !cx.is_on(CONFIG_MASQUERADE) || !skb.is_from_host() {
+        return;
+    }
+    track::track_packet(cx);
+    if cx.conn.is(CtKind::NONE) {
+        cx.conn.entry.to.set(&cx.flow.tuple);
+        if track::has_rival(cx, false, false) {
+            cx.rival.release();
+        }
+        // Without an entry, the next packet tries again.
+        let _ = add_plain(skb, cx);
+    }
+}
+
+/// Adds a connection without translation, which keeps masqueraded ones off its tuple.
+#[global]
+pub fn add_plain(skb: Skb, cx: &mut Context) -> Step {
+    cx.now = now();
+    track::prepare(skb, cx, CtKind::PLAIN.0, false);
+    // Packets with forged addresses must not leave entries that cannot be evicted.
+    if cx.is_inbound() && cx.flow.is_generic() {
+        cx.new.status.state = CtState::UNREPLIED;
+    }
+    track::add_as_is(cx)
+}

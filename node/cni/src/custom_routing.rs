@@ -1,0 +1,69 @@
+//! Finds out whether the administrator's rules or routes may apply to packets for pods. Only then
+//! do the programs look up a route for those packets (ADR 84).
+
+use std::collections::BTreeSet;
+use std::io;
+use std::iter::successors;
+
+use futures::TryStreamExt as _;
+use ipnet::IpNet;
+use rtnetlink::IpVersion;
+use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_route::RouteNetlinkMessage::{self, DelRoute, DelRule, NewRoute, NewRule};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteProtocol, RouteType};
+use rtnetlink::packet_route::rule::RuleAttribute;
+
+use crate::link::{Links, into_io};
+use crate::route::{PROTOCOL, prefix};
+
+/// The node's rules and routes, as last read.
+#[derive(Debug, Default)]
+pub(crate) struct Routing {
+    /// The prefixes of Skep's routes.
+    pods: BTreeSet<IpNet>,
+    pub(crate) is_custom: bool,
+}
+
+impl Routing {
+    pub(crate) async fn observe(links: &Links) -> io::Result<Self> {
+        // The default rules have this protocol, and so do those of Skep's encryption.
+        let standard = RuleAttribute::Protocol(RouteProtocol::Kernel);
+        for family in [IpVersion::V4, IpVersion::V6] {
+            let rules: Vec<_> = match links.handle.rule().get(family).execute().try_collect().await {
+                // The kernel has no policy routing for the family.
+                Err(rtnetlink::Error::NetlinkError(_)) => Vec::new(),
+                listed => listed.map_err(into_io)?,
+            };
+            if rules.iter().any(|rule| !rule.attributes.contains(&standard)) {
+                return Ok(Self { pods: BTreeSet::new(), is_custom: true });
+            }
+        }
+        let (own, others): (Vec<_>, Vec<_>) =
+            links.routes().await?.into_iter().partition(|route| route.header.protocol == PROTOCOL);
+        let routing = Self { pods: own.iter().filter_map(prefix).collect(), is_custom: false };
+        Ok(Self { is_custom: others.iter().any(|route| routing.is_overridden_by(route)), ..routing })
+    }
+
+    /// Whether they must be read again after an event, or after lost events.
+    pub(crate) fn is_outdated_by(&self, event: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
+        match &event.payload {
+            NetlinkPayload::InnerMessage(NewRoute(route) | DelRoute(route)) => {
+                route.header.protocol == PROTOCOL || self.is_overridden_by(route)
+            }
+            NetlinkPayload::InnerMessage(message) => matches!(message, NewRule(_) | DelRule(_)),
+            _ => true,
+        }
+    }
+
+    fn is_overridden_by(&self, route: &RouteMessage) -> bool {
+        use RouteAttribute::{Gateway, Metrics, MultiPath, Via};
+        let Some(to) = prefix(route) else { return false };
+        let is_of_local_pod = route.header.kind == RouteType::Unicast
+            && to.prefix_len() == to.max_prefix_len()
+            && !route.attributes.iter().any(|one| matches!(one, Gateway(_) | Via(_) | MultiPath(_) | Metrics(_)));
+        !is_of_local_pod
+            && route.header.protocol != RouteProtocol::Kernel
+            && !route.header.flags.contains(RouteFlags::Cloned)
+            && successors(Some(to), IpNet::supernet).any(|net| self.pods.contains(&net))
+    }
+}
