@@ -13,6 +13,9 @@ if [ "$arch-$suite" = amd64-trixie ]; then
     # Firewalls and network managers are installed, but disabled.
     packages=$packages,ufw,firewalld,nftables,iptables,docker.io,docker-cli,network-manager
     disabled="$disabled ufw firewalld nftables docker docker.socket NetworkManager NetworkManager-wait-online"
+elif [ "$suite" = bookworm ]; then
+    packages=$packages,nfs-kernel-server
+    disabled="$disabled nfs-server nfs-blkmap nfs-client.target rpcbind rpcbind.socket"
 fi
 
 configure() {

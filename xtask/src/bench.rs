@@ -4,6 +4,7 @@ mod api;
 mod balancing;
 mod boot;
 mod churn;
+mod conntrack;
 mod dns;
 mod example;
 mod ingress;
@@ -81,6 +82,9 @@ enum Name {
     Pods,
     /// Traffic disruption during 200 Service changes per second.
     Churn,
+    /// A pod's new flows per second to the outside, also with a full table, compared with
+    /// netfilter.
+    Conntrack,
     /// Time and memory to program 10,000 and 40,000 Services into the kernel.
     Sync,
     /// Latency of `skep net` and the dashboard in a large cluster, and the overhead of Service
@@ -118,7 +122,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let profile = if args.dev { Profile::Dev } else { Profile::Release };
     if !args.built {
         match args.name {
-            Name::Churn => {}
+            Name::Churn | Name::Conntrack => {}
             Name::Dispatch => build::binaries(profile, &["skep", "skep-lab"])?,
             _ => {
                 build::binaries(profile, &["skep", "skep-lab", "skep-echo", "skep-bench"])?;
@@ -142,6 +146,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         Name::Boot => boot::run(profile, args.peer.as_deref(), &mut results)?,
         Name::Pods => pods::run(profile, &mut results)?,
         Name::Churn => churn::run(profile, &mut results)?,
+        Name::Conntrack => conntrack::run(profile, &mut results)?,
         Name::Sync => sync::run(profile, &mut results)?,
         Name::Inspect => inspect::run(profile, &mut results)?,
         Name::Dns => dns::run(profile, &mut results)?,

@@ -25,8 +25,9 @@ const NETNS: &str = "skep-vm";
 /// The switches, with the router's address on each. `lan` is the cluster's network.
 const SWITCHES: [(&str, &str); 2] = [("ssh", "203.0.113.1/24"), ("lan", "192.0.2.1/24")];
 /// The scripts in `tests/vm`, in the order in which they run.
-const SCENARIOS: [&str; 11] = [
+const SCENARIOS: [&str; 12] = [
     "debian-12",
+    "protocols",
     "kernels",
     "datapath",
     "arm64",

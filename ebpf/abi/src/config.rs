@@ -74,6 +74,8 @@ pub struct Config {
     pub pods_cgroup: u64,
     /// The first and last port of the host's `ip_local_port_range`, host order.
     pub ephemeral_ports: [u32; 2],
+    /// A bit for the index of each secondary interface, modulo 64. Others need no lookup.
+    pub secondary_links: u64,
 }
 
 impl Config {
@@ -99,7 +101,8 @@ pub struct Link {
     pub v6: Ip,
     /// Next hop of its IPv6 default route; unspecified if it has none.
     pub gateway_v6: Ip,
-    /// 1 if the interface is not in `--interface`. It then has no Services and no host firewall.
+    /// 1 if the interface is not in `--interface`. It then has no Services and no host firewall,
+    /// and the host stack forwards between it and pods.
     pub is_secondary: u32,
     /// Zero.
     pub pad: u32,

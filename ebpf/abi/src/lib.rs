@@ -122,7 +122,7 @@ layout! {
     SockOrigin = 44,
     UdpOriginKey = 32,
     Origin = 24,
-    Config = 216,
+    Config = 224,
     Link = 56,
     RouteKey = 40,
     RoutePrefix = 44,

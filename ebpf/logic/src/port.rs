@@ -34,7 +34,8 @@ pub fn snat_range(config: &Config, kind: CtKind) -> (u16, u16) {
 #[inline(always)]
 pub fn may_keep_port(config: &Config, port: u16, is_busy: bool) -> bool {
     let (first, last) = (config.nat_port_min, config.nat_port_max);
-    port < UNPRIVILEGED
+    // An echo with the identifier 0 has the tuple of all other ICMP messages.
+    (1..UNPRIVILEGED).contains(&port)
         || (first <= port && port <= last && (!is_busy || u32::from(port - first) < divide(first, last).0))
 }
 
@@ -110,7 +111,7 @@ mod tests {
     #[test]
     fn only_a_busy_pod_loses_its_port_in_the_reserve() {
         let config = Config { nat_port_min: 1_024, nat_port_max: u16::MAX, ..Config::default() };
-        assert!((1..=u16::MAX).all(|port| may_keep_port(&config, port, false)));
+        assert!((0..=u16::MAX).all(|port| may_keep_port(&config, port, false) == (port != 0)));
         assert_eq!((1..=u16::MAX).find(|port| !may_keep_port(&config, *port, true)), Some(61_440));
     }
 

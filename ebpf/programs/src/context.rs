@@ -65,7 +65,7 @@ pub struct Context {
     /// A tuple that a new connection may collide with, and the connection that has it.
     pub key: Tuple,
     pub rival: Connection,
-    /// `conn`, while the host firewall has its own there.
+    /// `conn` or `rival`, while a stage has another connection there.
     pub saved: Connection,
     pub search: Search,
     pub link: Link,

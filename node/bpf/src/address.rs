@@ -27,6 +27,9 @@ impl Datapath {
                 table.delete(&ifindex)?;
             }
         }
+        let secondary = || links.iter().filter(|link| link.is_secondary);
+        state.config.secondary_links = secondary().fold(0, |bits, link| bits | 1 << (link.ifindex % u64::BITS));
+        inspector.maps.config.put(&0, &state.config)?;
         let mut outcome = Ok(());
         state.links.clear();
         for link in links {
@@ -35,9 +38,8 @@ impl Datapath {
             state.links.extend(written.is_ok().then(|| link.clone()));
             outcome = outcome.and(uplink::tolerate(link, written));
         }
-        let secondary = links.iter().filter(|link| link.is_secondary).flat_map(|link| link.addresses.iter().copied());
-        outcome =
-            outcome.and(self.replace_addresses(NODE_SECONDARY, &secondary.take(SECONDARY_MAX).collect::<Vec<_>>()));
+        let addresses: Vec<_> = secondary().flat_map(|link| &link.addresses).copied().take(SECONDARY_MAX).collect();
+        outcome = outcome.and(self.replace_addresses(NODE_SECONDARY, &addresses));
         // During a migration, interfaces keep the programs of the earlier version.
         if state.migration.is_none() {
             outcome = outcome.and(self.attach_points.attach_uplinks(&self.pins, &state));

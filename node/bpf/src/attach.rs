@@ -7,6 +7,7 @@ use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use nix::sys::socket::SockaddrStorage;
 use skep_netmodel::WIREGUARD_DEVICES;
 
 use crate::clsact::{Clsact, Filter};
@@ -102,11 +103,14 @@ pub(crate) fn attach_l3_uplink(pins: &Pins, programs: &Programs, ifindex: u32) -
     attach_link(pins, programs, &AT_L3_UPLINK, ifindex).or_else(|error| detach_all().and(Err(error)))
 }
 
-/// The interfaces of the calling thread's network namespace that have no link-layer address, and
-/// so no such header.
+/// The interfaces of the calling thread's network namespace that have no Ethernet header.
 pub(crate) fn l3_links() -> Result<Vec<u32>, Error> {
     let all = nix::ifaddrs::getifaddrs().context(|| "list interfaces".to_owned())?;
-    Ok(all.filter(|link| link.address.is_none()).filter_map(|link| link_index(&link.interface_name).ok()).collect())
+    let is_l3 = |address: SockaddrStorage| address.as_link_addr().is_some_and(|own| own.hatype() != libc::ARPHRD_ETHER);
+    Ok(all
+        .filter(|link| link.address.is_none_or(is_l3))
+        .filter_map(|link| link_index(&link.interface_name).ok())
+        .collect())
 }
 
 /// Detaches the programs of external interfaces for which `is_kept` is false.

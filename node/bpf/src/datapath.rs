@@ -541,6 +541,7 @@ fn write_config(inspector: &Inspector, options: &Options, attach_points: &Attach
         vni: OVERLAY_VNI,
         node_v4: first(&options.addresses, true),
         node_v6: first(&options.addresses, false),
+        secondary_links: held.secondary_links,
         route_mtu_min: held.route_mtu_min,
         ct_rows: MappedRows::<CtRow>::open(&inspector.pins, &CONNTRACK, false)?.len(),
         ct_timeouts: options.timeouts.0,

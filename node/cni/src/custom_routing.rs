@@ -1,7 +1,7 @@
 //! Finds out whether the administrator's rules or routes may apply to packets for pods. Only then
 //! do the programs look up a route for those packets (ADR 84).
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io;
 use std::iter::successors;
 
@@ -19,8 +19,8 @@ use crate::route::{PROTOCOL, prefix};
 /// The node's rules and routes, as last read.
 #[derive(Debug, Default)]
 pub(crate) struct Routing {
-    /// The prefixes of Skep's routes.
-    pods: BTreeSet<IpNet>,
+    /// Skep's routes. Those of the node's own pod CIDRs are `unreachable`.
+    pods: BTreeMap<IpNet, RouteType>,
     pub(crate) is_custom: bool,
 }
 
@@ -35,12 +35,15 @@ impl Routing {
                 listed => listed.map_err(into_io)?,
             };
             if rules.iter().any(|rule| !rule.attributes.contains(&standard)) {
-                return Ok(Self { pods: BTreeSet::new(), is_custom: true });
+                return Ok(Self { pods: BTreeMap::new(), is_custom: true });
             }
         }
         let (own, others): (Vec<_>, Vec<_>) =
             links.routes().await?.into_iter().partition(|route| route.header.protocol == PROTOCOL);
-        let routing = Self { pods: own.iter().filter_map(prefix).collect(), is_custom: false };
+        let routing = Self {
+            pods: own.iter().filter_map(|route| Some((prefix(route)?, route.header.kind))).collect(),
+            is_custom: false,
+        };
         Ok(Self { is_custom: others.iter().any(|route| routing.is_overridden_by(route)), ..routing })
     }
 
@@ -58,12 +61,13 @@ impl Routing {
     fn is_overridden_by(&self, route: &RouteMessage) -> bool {
         use RouteAttribute::{Gateway, Metrics, MultiPath, Via};
         let Some(to) = prefix(route) else { return false };
-        let is_of_local_pod = route.header.kind == RouteType::Unicast
+        let Some(own) = successors(Some(to), IpNet::supernet).find_map(|net| self.pods.get(&net)) else { return false };
+        let is_of_local_pod = *own == RouteType::Unreachable
+            && route.header.kind == RouteType::Unicast
             && to.prefix_len() == to.max_prefix_len()
             && !route.attributes.iter().any(|one| matches!(one, Gateway(_) | Via(_) | MultiPath(_) | Metrics(_)));
         !is_of_local_pod
             && route.header.protocol != RouteProtocol::Kernel
             && !route.header.flags.contains(RouteFlags::Cloned)
-            && successors(Some(to), IpNet::supernet).any(|net| self.pods.contains(&net))
     }
 }

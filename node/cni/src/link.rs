@@ -8,7 +8,7 @@ use rtnetlink::packet_core::{DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST,
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope};
 use rtnetlink::packet_route::link::{
-    InfoData, InfoKind, InfoNetkit, InfoVeth, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage, NetkitMode,
+    InfoData, InfoNetkit, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage, NetkitMode,
 };
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteScope};
 use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
@@ -65,6 +65,8 @@ pub(crate) struct Link {
     /// Whether its packets have an Ethernet header, or no link-layer header at all.
     pub(crate) has_known_header: bool,
     pub(crate) is_veth: bool,
+    /// Whether it is up, and no port of a bridge or a bond.
+    pub(crate) may_have_routes: bool,
 }
 
 impl Links {
@@ -372,7 +374,19 @@ fn own_address(message: &AddressMessage) -> Option<IpAddr> {
 }
 
 fn decode_link(message: &LinkMessage) -> Link {
-    let has_known_header = matches!(message.header.link_layer_type, LinkLayerType::Ether | LinkLayerType::None);
+    let kind = message.attributes.iter().find_map(|one| match one {
+        LinkAttribute::LinkInfo(infos) => {
+            infos.iter().find_map(|info| if let LinkInfo::Kind(kind) = info { Some(kind.to_string()) } else { None })
+        }
+        _ => None,
+    });
+    // Packets keep outer headers at other tunnels, such as those of IPsec and of multipoint GRE.
+    let has_known_header = match kind.as_deref() {
+        Some("ipip" | "sit" | "ip6tnl") => true,
+        Some("gre") => message.header.flags.contains(LinkFlags::Pointopoint),
+        Some("xfrm" | "ifb") => false,
+        _ => matches!(message.header.link_layer_type, LinkLayerType::Ether | LinkLayerType::None),
+    };
     let index = message.header.index;
     let mut link = Link {
         index,
@@ -381,7 +395,8 @@ fn decode_link(message: &LinkMessage) -> Link {
         gso: GsoMax::default(),
         mac: None,
         has_known_header,
-        is_veth: false,
+        is_veth: kind.as_deref() == Some("veth"),
+        may_have_routes: message.header.flags.contains(LinkFlags::Up),
     };
     for attribute in &message.attributes {
         match attribute {
@@ -389,7 +404,7 @@ fn decode_link(message: &LinkMessage) -> Link {
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             LinkAttribute::GsoMaxSize(size) => link.gso.v6 = *size,
             LinkAttribute::GsoIpv4MaxSize(size) => link.gso.v4 = *size,
-            LinkAttribute::LinkInfo(infos) => link.is_veth = infos.contains(&LinkInfo::Kind(InfoKind::Veth)),
+            LinkAttribute::Controller(_) => link.may_have_routes = false,
             LinkAttribute::Address(bytes) => link.mac = bytes.as_slice().try_into().ok().map(Mac),
             _ => {}
         }

@@ -165,8 +165,7 @@ fn is_internal(name: &str) -> bool {
     name == "lo" || name.starts_with(HOST_PREFIX) || name.starts_with("skep-")
 }
 
-/// An Ethernet interface without an address is taken for the port of a bridge or a bond, or for the
-/// parent of VLANs. `ignored` has the interfaces that a warning has named.
+/// `ignored` has the interfaces that a warning has named.
 async fn observe(links: &Links, names: &[String], ignored: &mut BTreeSet<u32>) -> io::Result<Vec<Uplink>> {
     let mut all = Vec::new();
     for name in names {
@@ -178,9 +177,9 @@ async fn observe(links: &Links, names: &[String], ignored: &mut BTreeSet<u32>) -
     all.extend(others.into_iter().map(|link| (link, true)));
     ignored.retain(|index| all.iter().any(|(link, _)| link.index == *index));
     let mut uplinks = Vec::new();
-    for (Link { name, index, mac, has_known_header, is_veth, .. }, is_secondary) in all {
+    for (Link { name, index, may_have_routes, has_known_header, is_veth, .. }, is_secondary) in all {
         let addresses = links.addresses_beyond(index).await?;
-        if is_secondary && addresses.is_empty() && (mac.is_some() || !has_known_header) {
+        if is_secondary && addresses.is_empty() && !(may_have_routes && has_known_header) {
             continue;
         }
         if has_known_header {

@@ -15,7 +15,7 @@ use skep_bpf::{Datapath, Options};
 use skep_netmodel::{Model, NodeIdentity, Outcome};
 use skep_testkit::Netns;
 
-use crate::{NODE, POD_PORT, World, ask_udp, call_tcp, udp_socket};
+use crate::{NODE, POD_PORT, World, ask, call_tcp, datagrams_at};
 
 /// Services that always have an active backend.
 const STEADY: usize = 12;
@@ -363,7 +363,7 @@ impl<'a> Traffic<'a> {
             let may_refuse = |error: &std::io::Error| service >= STEADY && error.kind() == ErrorKind::ConnectionRefused;
             let (tcp, udp) = (SocketAddrV4::new(vip(service), 80), SocketAddrV4::new(vip(service), 53));
             let answers =
-                [("TCP", call_tcp(netns, tcp).map(drop)), ("UDP", ask_udp(&udp_socket(netns), udp).map(drop))];
+                [("TCP", call_tcp(netns, tcp).map(drop)), ("UDP", ask(&datagrams_at(netns, 0, udp.into())).map(drop))];
             for (protocol, answer) in answers {
                 match answer {
                     Ok(()) => drop(self.calls.fetch_add(1, Ordering::Relaxed)),

@@ -106,18 +106,20 @@ pub fn forget_flows(pin_dir: &Path) -> Result<usize, skep_bpf::Error> {
 /// There is no such pinned link.
 pub fn detach(pin_dir: &Path, link: &str) -> io::Result<()> {
     let path = pin_dir.join("links").join(link);
-    if let Some(ifindex) = link.rsplit('_').next().and_then(|it| it.parse().ok()).filter(|_| path.is_symlink()) {
-        return ingress_filter("del", ifindex, "");
+    if let Ok(filter) = std::fs::read_link(&path) {
+        let numbers: Vec<u32> = filter.to_string_lossy().split(':').flat_map(str::parse).collect();
+        let direction = if numbers[1] == 1 { "ingress" } else { "egress" };
+        return tc_filter("del", numbers[0], &format!("{direction} pref {}", numbers[2]));
     }
     let fd = open(&path)?;
     bpf(LINK_DETACH, &[fd.as_raw_fd() as u64]).map(drop)
 }
 
 /// Runs `tc filter` in the calling thread's network namespace, for kernels without tcx.
-fn ingress_filter(verb: &str, ifindex: u32, words: &str) -> io::Result<()> {
+fn tc_filter(verb: &str, ifindex: u32, words: &str) -> io::Result<()> {
     let name = nix::net::if_::if_indextoname(ifindex)?;
     let mut tc = std::process::Command::new("tc");
-    tc.args(["filter", verb, "dev", &name.to_string_lossy(), "ingress"]).args(words.split_whitespace());
+    tc.args(["filter", verb, "dev", &name.to_string_lossy()]).args(words.split_whitespace());
     skep_testkit::cluster::read(&mut tc).map(drop).map_err(io::Error::other)
 }
 
@@ -140,9 +142,9 @@ pub fn drop_all(ifindex: u32) -> io::Result<impl FnOnce() -> io::Result<()>> {
     if link.is_err() {
         let path = format!("/sys/fs/bpf/firewall-{}", std::process::id());
         bpf(OBJ_PIN, &[CString::new(&*path)?.as_ptr() as u64, program.as_raw_fd() as u64])?;
-        ingress_filter("add", ifindex, &format!("pref 1 bpf da pinned {path}")).and(std::fs::remove_file(&path))?;
+        tc_filter("add", ifindex, &format!("ingress pref 1 bpf da pinned {path}")).and(std::fs::remove_file(&path))?;
     }
-    Ok(move || link.map(drop).or_else(|_| ingress_filter("del", ifindex, "pref 1")))
+    Ok(move || link.map(drop).or_else(|_| tc_filter("del", ifindex, "ingress pref 1")))
 }
 
 /// Attaches an XDP program that passes every packet on an interface in the calling thread's network

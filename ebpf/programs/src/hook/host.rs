@@ -2,7 +2,9 @@
 
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
-use skep_abi::{CT_SNAT, CtKind, FLOW_REFUSED, Metric, PROTO_ICMPV6, PROTO_UDP, REASON_UNKNOWN_PORT, TcProgram};
+use skep_abi::{
+    CT_SNAT, CtKind, FLOW_REFUSED, Metric, PROTO_ICMPV6, PROTO_SCTP, PROTO_UDP, REASON_UNKNOWN_PORT, TcProgram,
+};
 use skep_global::global;
 use skep_logic::{Cause, ETH_LEN, IpHeader, Packet as _, Transport, is_service_address};
 
@@ -81,11 +83,17 @@ fn receive(skb: Skb, cx: &mut Context) -> Step {
         translate::avoid_collision(skb, cx)?;
         translate::before_policy(skb, cx)?;
     }
+    if cx.is_to_pod() {
+        masquerade::spare_inbound(skb, cx)?;
+        // The host's netfilter rules come first, and then `pod_ingress` does the rest.
+        if is_secondary(skb.ifindex()) && (is_direct || cx.conn.is_reply()) {
+            return Ok(());
+        }
+    }
     enforce::pods::check(skb, cx)?;
     translate::after_policy(skb, cx)?;
     let has_snat = cx.conn.entry.flags & CT_SNAT != 0;
     if cx.is_to_pod() {
-        masquerade::spare_inbound(skb, cx)?;
         route::route_to_pod(skb, cx)
     } else if cx.conn.is_reply() && has_snat {
         if cx.conn.entry.ifindex == 0 { route::route_packet(skb, cx) } else { route::route_to_client(skb, cx) }
@@ -100,6 +108,9 @@ fn receive(skb: Skb, cx: &mut Context) -> Step {
 #[inline(always)]
 fn leave_to_stack(skb: Skb, cx: &mut Context) -> Step {
     if is_of_stack(&cx.ip.dst) {
+        if cx.flow.is_generic() {
+            masquerade::spare_host(skb, cx);
+        }
         return Ok(());
     }
     classify::guard_transit(cx)?;
@@ -169,28 +180,24 @@ fn split(skb: Skb) -> Step {
     if may_split { split_packet(skb, &ip) } else { Ok(()) }
 }
 
-/// Rewrites the replies of backends behind the host stack, and keeps the host's own flows off the
-/// ports of translated ones.
+/// Rewrites the replies of backends behind the host stack, and the stack's errors about translated
+/// packets. Keeps the host's own flows off the ports of translated ones.
 #[inline(always)]
 fn translate_for_host(skb: Skb, cx: &mut Context) -> Step {
-    if cx.flow.is_generic() {
-        masquerade::spare_generic(skb, cx);
-        return Ok(());
-    }
-    let is_own = skb.is_from_host();
-    let may_apply = may_be_tracked(&cx.flow.tuple) || (!is_own && cx.flow.opens);
-    if !may_apply || !(is_own || is_of_stack(&cx.ip.src)) {
+    let (is_own, is_error) = (skb.is_from_host(), cx.flow.transport == Transport::Error);
+    // The host's netfilter rules may give its address to the flows of its containers.
+    let has_no_socket = cx.flow.is_generic() || cx.ip.proto == PROTO_SCTP || (!is_own && cx.flow.opens);
+    if !(has_no_socket || is_error || may_be_tracked(&cx.flow.tuple)) || !(is_own || is_of_stack(&cx.ip.src)) {
         return Ok(());
     }
     track::track_packet(cx);
-    // The host's netfilter rules may masquerade its containers, whose flows have no socket here.
-    if is_own || (cx.flow.opens && cx.conn.is(CtKind::NONE) && is_secondary(skb.ingress_ifindex())) {
+    if is_own || is_secondary(skb.ingress_ifindex()) {
         translate::avoid_collision(skb, cx)?;
-        if !is_own && cx.conn.is(CtKind::NONE) {
-            let _ = masquerade::add_plain(skb, cx);
-        }
     }
-    if cx.conn.is(CtKind::REMAPPED) && !cx.conn.is_reply() {
+    if has_no_socket {
+        masquerade::spare_host(skb, cx);
+    }
+    if (cx.conn.is(CtKind::REMAPPED) || (is_error && cx.conn.is(CtKind::MASQUERADE))) && !cx.conn.is_reply() {
         return translate::rewrite_packet(skb, cx);
     }
     translate::after_policy(skb, cx)

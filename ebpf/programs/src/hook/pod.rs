@@ -3,7 +3,7 @@
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use aya_log_ebpf::info;
-use skep_abi::{CONFIG_DEBUG, Metric, REMOTE_PODS, REMOTE_TUNNEL, TcProgram};
+use skep_abi::{CONFIG_DEBUG, CtKind, Metric, REMOTE_PODS, REMOTE_TUNNEL, TcProgram};
 use skep_global::global;
 use skep_logic::Part;
 
@@ -72,6 +72,9 @@ fn pod_ingress(ctx: TcContext) -> i32 {
         firewall::check(skb, cx, Role::Sender)?;
         if track::is_needed(cx) {
             track::track_packet(cx);
+            if cx.conn.is(CtKind::NONE) {
+                translate::masquerade::track_reply(cx);
+            }
         }
         enforce::pods::check(skb, cx)?;
         translate::after_policy(skb, cx)

@@ -23,6 +23,8 @@ use crate::table::service::Services;
 
 const TRANSLATED: u32 = Metric::Connect as u32;
 const IPPROTO_MPTCP: u32 = 262;
+/// `TCP_ESTABLISHED`, which is also the state of a connected UDP socket.
+const CONNECTED: u32 = 1;
 /// Levels of the cgroup hierarchy in which the pods' cgroup is looked for.
 const CGROUP_DEPTH_MAX: i32 = 16;
 
@@ -297,6 +299,11 @@ fn note_direct(ctx: *mut bpf_sock_addr, dst: &Destination) {
     let socket = SockAddrContext::new(ctx);
     // SAFETY: as for `stored`.
     let Some(held) = (unsafe { SOCK_ORIGIN.get_ptr_mut(&socket).as_mut() }) else { return };
+    // The kernel also calls the hook for `send` on an IPv6 socket that is connected by IPv4.
+    // SAFETY: the context and its socket are valid for the whole program.
+    if unsafe { (*(*ctx).__bindgen_anon_1.sk).state } == CONNECTED {
+        return;
+    }
     if held.backend == dst.addr && held.backend_port == dst.port {
         set_aside(ctx, held, true);
         (held.port, held.backend_port) = (Be16::new(0), Be16::new(0));

@@ -15,7 +15,7 @@ use crate::observe::event::note_decision;
 use crate::pipeline::deliver;
 use crate::rare::split::is_splittable;
 use crate::step::{Step, Stop, drop_if};
-use crate::table::address::{find_egress, find_link, remote};
+use crate::table::address::{find_egress, find_link, is_secondary, remote};
 
 /// The TTL that marks a packet as forwarded for direct server return. No other node forwards it
 /// again, even if their tables differ (ADR 277).
@@ -29,7 +29,8 @@ pub fn route_packet(skb: Skb, cx: &mut Context) -> Step {
         tunnel(skb, cx)?;
     } else if find(skb, cx) {
         let (is_uplink, leaves) = (LINKS.contains(cx.route.fib.ifindex), cx.is_from_pod() && cx.remote == 0);
-        if is_uplink || cx.is_on(CONFIG_FOREIGN) {
+        // The host's netfilter rules for a secondary interface must see the packets of pods.
+        if (is_uplink && !(cx.is_from_pod() && is_secondary(cx.route.fib.ifindex))) || cx.is_on(CONFIG_FOREIGN) {
             note_decision(skb, cx, Metric::PodToLink);
             if leaves && cx.is_on(CONFIG_EGRESS) && !cx.conn.is_reply() {
                 route_to_gateway(skb, cx)?;
@@ -121,9 +122,9 @@ pub fn route_to_client(skb: Skb, cx: &mut Context) -> Step {
     }
 }
 
-/// Whether a route or a rule treats the packet otherwise than the main table's default route does.
+/// Whether a route or a rule treats the packet otherwise than a default route of the main table.
 #[global]
-fn has_own_route(skb: Skb, cx: &mut Context) -> bool {
+pub fn has_own_route(skb: Skb, cx: &mut Context) -> bool {
     if !find_as_linux(skb, cx, ANY_LEN) {
         // The kernel reports some rules that reject as a missing route.
         return !cx.route.is_local()
@@ -137,7 +138,9 @@ fn has_own_route(skb: Skb, cx: &mut Context) -> bool {
     // Only a default route leads to these reserved addresses (RFC 1112, RFC 4291).
     cx.key.dst = if cx.ip.v4 { Ip::from_v4(Ip4([240, 255, 0, 1])) } else { Ip::from_words([0x40, 0, 0, 1]) };
     cx.key.src = cx.route.next_hop();
-    !(cx.route.ask(skb.ifindex(), &cx.ip.src, &cx.key.dst, ANY_LEN).find(skb, &cx.key.dst, BPF_FIB_LOOKUP_DIRECT)
+    // Of several next hops, this finds the one on the interface.
+    let flags = BPF_FIB_LOOKUP_DIRECT | BPF_FIB_LOOKUP_OUTPUT;
+    !(cx.route.ask(ifindex, &cx.ip.src, &cx.key.dst, ANY_LEN).find(skb, &cx.key.dst, flags)
         && cx.route.fib.ifindex == ifindex
         && cx.route.next_hop() == cx.key.src)
 }

@@ -34,6 +34,16 @@ const HOST: u32 = 1;
 const OTHER_NODES: u32 = 2;
 const GROUPS: u32 = CT_COUNTERS as u32 / 2;
 
+/// The end of a packet that opened its connection.
+#[repr(u32)]
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Opener {
+    /// The policies must allow both.
+    Unknown,
+    Source,
+    Destination,
+}
+
 /// Whether a packet needs stages 3 to 5, although its destination is no Service.
 #[inline(always)]
 pub fn is_needed(cx: &Context) -> bool {

@@ -7,7 +7,7 @@ pub mod masquerade;
 mod rewrite;
 pub mod service;
 
-use skep_abi::{CT_CHAINED, CT_SNAT, CtKind, Metric};
+use skep_abi::{CT_CHAINED, CT_SNAT, CtKind, Metric, TcProgram};
 use skep_global::global;
 use skep_logic::Cause;
 
@@ -17,7 +17,7 @@ use crate::kernel::skb::Skb;
 use crate::pipeline::{classify, route, track};
 use crate::rare::answer::reject;
 use crate::step::Step;
-use crate::table::address::clear_endpoint;
+use crate::table::address::{clear_endpoint, is_secondary};
 use crate::table::conntrack::may_be_tracked;
 
 /// Rewrites a packet to a backend, and a reply to a masqueraded pod.
@@ -87,6 +87,18 @@ fn remap(skb: Skb, cx: &mut Context) -> Step {
     if !(track::has_rival(cx, true, false) && cx.rival.is_translated() && cx.rival.is_reply()) {
         return Ok(());
     }
+    // The packet may have been remapped at a macvlan interface above.
+    if cx.rival.is(CtKind::REMAPPED) && is_secondary(skb.ifindex()) {
+        return Ok(());
+    }
+    cx.saved = cx.rival;
     track::prepare(skb, cx, CtKind::REMAPPED.0, false);
-    track::add(skb, cx)
+    match track::add(skb, cx) {
+        // Pods must not lock the host out by holding all ports, such as the privileged ones.
+        Err(_) if cx.saved.is(CtKind::MASQUERADE) && cx.hook == TcProgram::HostEgress && skb.is_from_host() => {
+            cx.saved.release();
+            Ok(())
+        }
+        added => added,
+    }
 }

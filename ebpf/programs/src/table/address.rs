@@ -4,7 +4,7 @@ use aya_ebpf::btf_maps::lpm_trie::Key;
 use skep_abi::{CONFIG_EGRESS, Egress, Endpoint, Ip, Link, NODE_OWN, REMOTE_PODS, Remote};
 use skep_global::global;
 
-use crate::maps::{EGRESS, ENDPOINTS, IPCACHE, LINKS, NODE_ADDRS, SealedMap as _, is_on};
+use crate::maps::{EGRESS, ENDPOINTS, IPCACHE, LINKS, NODE_ADDRS, SealedMap as _, config, is_on};
 
 /// Finds the local pod that has an address. Without one, `pod` has no interface and no flags.
 #[global]
@@ -63,9 +63,15 @@ pub fn find_link(ifindex: u32, link: &mut Link) -> bool {
     LINKS.read(ifindex, link)
 }
 
-/// Whether an interface has no Services and no host firewall.
-#[global]
+/// [`Link::is_secondary`] of an interface.
+#[inline(always)]
 pub fn is_secondary(ifindex: u32) -> bool {
+    config().is_some_and(|config| config.secondary_links >> (ifindex % u64::BITS) & 1 != 0)
+        && has_secondary_row(ifindex)
+}
+
+#[global]
+fn has_secondary_row(ifindex: u32) -> bool {
     LINKS.read_or_default(ifindex).is_secondary != 0
 }
 

@@ -130,7 +130,8 @@ fn pods_leave_with_their_egress_address_or_not_at_all() {
                 let (_, peer, mut stream) = call(&pod.netns, to).unwrap();
                 assert_eq!(peer.ip(), address, "{routing:?}");
                 there_and_back(&mut stream, 1 << 20);
-                assert_eq!(ask(&datagrams(&pod.netns, 0, to)).unwrap().1.ip(), address);
+                let socket = datagrams(&pod.netns, 0, to);
+                assert_eq!([(); 2].map(|()| ask(&socket).unwrap().1.ip()), [address; 2]);
             }
             assert_eq!(call(&other.netns, to).unwrap().1.ip(), node.spec.addresses[family]);
             assert_eq!(call(&far.netns, near.addresses[family]).unwrap().1.ip(), far.addresses[family]);

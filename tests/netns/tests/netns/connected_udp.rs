@@ -76,7 +76,9 @@ fn the_hosts_socket_follows() {
 
 #[test]
 fn the_socket_of_another_cnis_pod_follows() {
-    let cluster = cluster();
+    let mut cluster = cluster();
+    cluster.nodes[0].kill();
+    cluster.nodes[0].revive_with(|options| options.foreign_pods = true).unwrap();
     let (datapath, pod) = (cluster.nodes[0].datapath(), cluster.pod(0, 0));
     // The kernel may keep a link for a while after its pin is gone. A second pin keeps it for
     // certain.

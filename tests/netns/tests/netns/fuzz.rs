@@ -125,7 +125,9 @@ fn foresee(program: &str, node: &Member, packet: &[u8]) -> Option<i32> {
         return (!is_node && !is_local(&header.src)).then_some(NEXT);
     }
     let has_hop = header.hops() > 1;
-    is_local(&header.dst).then_some(if has_hop { REDIRECT } else { NEXT })
+    // A fragment of a tracked flow waits for the first one.
+    let may_wait = from_link && header.part == skep_logic::Part::Later;
+    (is_local(&header.dst) && !may_wait).then_some(if has_hop { REDIRECT } else { NEXT })
 }
 
 /// Whether the kernel runs a program on such a frame. It requires the complete IP header.

@@ -140,3 +140,11 @@ fn a_later_server_of_the_host_gets_a_port_that_a_pod_has_chosen() {
     assert_eq!(call_from(&cluster.outside, PEER, own).unwrap().0, "host");
     assert_ne!(ask(&pods).unwrap().1, own);
 }
+
+#[test]
+fn the_host_takes_its_port_from_a_pod_if_there_is_no_other() {
+    let cluster = Cluster::new(&Setup { nodes: 1, ports: Some(40_000..=40_000), ..Setup::default() });
+    for from in [&cluster.pod(0, 0).netns, &cluster.nodes[0].netns] {
+        assert_eq!(ask(&datagrams(from, 40_000, OUTSIDE)).unwrap().1.port(), 40_000);
+    }
+}

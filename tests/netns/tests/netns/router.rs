@@ -14,9 +14,10 @@ use skep_netns::{
     Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Server, Setup, ask, backend, call, call_at, connect_tun, datagrams,
     datagrams_at, moved, service, there_and_back,
 };
-use skep_testkit::Netns;
+use skep_testkit::{Netns, wait_until};
 
 use crate::per_packet::{PORT, serve, vip};
+use crate::policy::set_policy;
 
 const OUTSIDES: [IpAddr; 2] = [OUTSIDE, OUTSIDE_V6];
 const FAMILIES: [&str; 2] = ["-4", "-6"];
@@ -87,6 +88,28 @@ fn pods_are_masqueraded_on_a_secondary_interface_which_has_no_node_ports() {
         }
         assert_eq!(node.netns.enter(|| node.datapath().inspect().verify_programs()).unwrap().unwrap(), []);
         ip(&node.netns, "link delete storage");
+    }
+}
+
+#[test]
+fn a_secondary_interface_keeps_its_netfilter_rules_and_policies_and_mtus_apply() {
+    let cluster = Cluster::new(&Setup { nodes: 1, routing: Vxlan, ..Setup::default() });
+    let (node, pod, _far) = (&cluster.nodes[0], &cluster.pod(0, 0).netns, storage(&cluster, "veth"));
+    set_policy(node, serde_json::json!({"policyTypes": ["Ingress"]}));
+    for (family, own) in node.spec.addresses.iter().enumerate() {
+        let (table, to) = (["ip", "ip6"][family], SocketAddr::new(address(family, 88, 2), POD_PORT));
+        let rules = format!(
+            "table {table} docker {{ chain pre {{ type nat hook prerouting priority dstnat; tcp dport 5000 dnat to {to}; }}; }}"
+        );
+        assert!(node.netns.command("nft").unwrap().arg(rules).status().unwrap().success());
+        for to in [to, SocketAddr::new(*own, 5_000)] {
+            there_and_back(&mut call_at(pod, to).unwrap().2, 100_000);
+        }
+        // The first reply is too large for the pod, and teaches the server the path's MTU.
+        let socket = datagrams_at(pod, 0, to);
+        socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+        let is_echoed = || socket.send(&[7; 1_440]).and_then(|_| socket.recv(&mut [0; 1_500])).is_ok();
+        wait_until("a large reply", Duration::from_secs(20), || Ok(is_echoed())).unwrap();
     }
 }
 

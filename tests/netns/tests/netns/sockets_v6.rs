@@ -59,8 +59,8 @@ fn connections_and_datagrams_spread_over_all_backends() {
             }
         }
     });
-    assert_eq!(node.counter(Metric::ServiceForward), 1, "only the pod's connected UDP socket is per packet");
-    assert!(node.counter(Metric::SendMsg) >= 6);
+    assert_eq!(node.counter(Metric::ServiceForward), 4, "only the pod's UDP is per packet");
+    assert!(node.counter(Metric::SendMsg) >= 3);
 }
 
 #[test]
@@ -94,10 +94,12 @@ fn without_a_backend_and_at_other_ports_it_is_refused_at_once() {
     for (to, metric) in [(VIP, Metric::DropNoBackend), (other, Metric::Rejected)] {
         let ((), refused) = moved(node, metric, || {
             node.inside(|| {
-                for from in [&cluster.pod(0, 0).netns, &*node.netns] {
+                for (from, error) in
+                    [(&cluster.pod(0, 0).netns, None), (&*node.netns, Some(ErrorKind::ConnectionRefused))]
+                {
                     assert_eq!(call_at(from, to).unwrap_err().kind(), ErrorKind::ConnectionRefused);
                     let socket = from.enter(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).unwrap()).unwrap();
-                    assert_eq!(socket.send_to(b"who", to).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+                    assert_eq!(socket.send_to(b"who", to).err().map(|error| error.kind()), error);
                 }
             });
         });

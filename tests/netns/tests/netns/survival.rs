@@ -142,6 +142,7 @@ fn small(pods: u8, services: u32, backends: u32) -> World {
     let mut options = world.options();
     (options.sizes.services, options.sizes.backends) = (services, backends);
     world.datapath = Some(world.node.enter(|| Datapath::open(&options)).unwrap().unwrap());
+    (0..pods).for_each(|pod| world.adopt_pod(pod.into()).unwrap());
     world
 }
 

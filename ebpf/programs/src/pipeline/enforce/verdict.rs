@@ -12,23 +12,13 @@ use crate::kernel::skb::Skb;
 use crate::kernel::socket::{has_listener, is_connected};
 use crate::maps::count;
 use crate::observe::event::report_packet;
-use crate::pipeline::track;
+use crate::pipeline::track::{self, Opener};
 use crate::step::{Step, drop_if};
 use crate::table::conntrack::{demote_connection, find_connection, generation};
 use crate::table::policy::Rules;
 
 /// Flag of [`skep_logic::End::flags`]: the end is a Service's frontend, which opens no connection.
 pub const EP_FRONTEND: u32 = 1 << 16;
-
-/// The end of a packet that opened its connection.
-#[repr(u32)]
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Opener {
-    /// The policies must allow both.
-    Unknown,
-    Source,
-    Destination,
-}
 
 /// Whether the current policy has allowed the packet's connection. A SYN may be for a new one.
 #[inline(always)]

@@ -1,19 +1,22 @@
 //! Masquerading of pods' packets that leave the cluster, and the flows that it must spare
 //! (ADR 222).
 
-use skep_abi::{CONFIG_EGRESS, CONFIG_MASQUERADE, CT_CHAINED, CT_SNAT, CtKind, CtState, Metric, PROTO_TCP, PROTO_UDP};
+use skep_abi::{
+    CONFIG_EGRESS, CONFIG_MASQUERADE, CT_CHAINED, CT_REPLY, CT_SNAT, CtKind, CtState, Metric, PROTO_TCP, PROTO_UDP,
+};
 use skep_global::global;
 use skep_logic::{TCP_RST, TCP_SYN, Transport, is_tentative};
 
 use super::rewrite::rewrite_packet;
 use crate::context::Context;
 use crate::kernel::skb::Skb;
-use crate::kernel::socket::has_listener;
+use crate::kernel::socket::{has_listener, is_connected};
 use crate::maps::config;
 use crate::observe::event::note_decision;
-use crate::pipeline::{route, track};
+use crate::pipeline::route;
+use crate::pipeline::track::{self, Opener};
 use crate::step::{Step, drop_if};
-use crate::table::address::{is_of_stack, remote_flags};
+use crate::table::address::{find_egress, find_link, is_of_stack, remote_flags};
 use crate::table::conntrack::{find_connection, generation, may_be_tracked, now};
 
 /// Gives a pod's packet the source address of its route. With `has_egress`, it gets the address in
@@ -34,7 +37,13 @@ pub fn masquerade(skb: Skb, cx: &mut Context, has_egress: bool) -> Step {
     }
     let out = if has_egress { 0 } else { skb.ifindex() };
     if !is_current(skb, cx, out) {
-        if !prepare_masquerade(skb, cx, out) {
+        let opener = find_pod_opener(skb, cx);
+        if opener == Opener::Destination && cx.conn.is(CtKind::NONE) {
+            // The pod may close its listener before its connections.
+            track::prepare(skb, cx, CtKind::PLAIN.0, true);
+            let _ = track::add_as_is(cx);
+        }
+        if opener != Opener::Source || !prepare_masquerade(skb, cx, out) {
             return Ok(());
         }
         track::add(skb, cx)?;
@@ -55,7 +64,8 @@ fn is_current(skb: Skb, cx: &mut Context, out: u32) -> bool {
     if out != 0 && cx.conn.with_row(|row| row.backend) == out && is_of_stack(&cx.conn.entry.to.src) {
         return true;
     }
-    let is_same = (out == 0 || route::find_source(skb, cx, out)) && cx.conn.entry.to.src == cx.egress.addr;
+    let is_same = (find_link(out, &mut cx.link) && cx.conn.entry.to.src == cx.link.addr(cx.ip.v4))
+        || ((out == 0 || route::find_source(skb, cx, out)) && cx.conn.entry.to.src == cx.egress.addr);
     if is_same {
         cx.conn.with_row(|row| row.backend = out);
     }
@@ -63,12 +73,11 @@ fn is_current(skb: Skb, cx: &mut Context, out: u32) -> bool {
 }
 
 /// The new connection replaces one that has only the policies' verdict, or is no longer current.
-/// `false` if the packet is not to be masqueraded.
+/// `false` if the node has no address for it.
 #[global]
 fn prepare_masquerade(skb: Skb, cx: &mut Context, out: u32) -> bool {
     cx.conn.entry.to.set(&cx.flow.tuple);
-    let may_open = cx.flow.opens || cx.flow.is_generic() || is_picked_up(skb, cx);
-    if !may_open || (out != 0 && !route::find_source(skb, cx, out)) {
+    if out != 0 && !route::find_source(skb, cx, out) {
         return false;
     }
     cx.generation = generation();
@@ -85,15 +94,35 @@ fn prepare_masquerade(skb: Skb, cx: &mut Context, out: u32) -> bool {
     true
 }
 
-/// Whether the packet is of a TCP connection that the pod has opened, and that has lost its entry.
-/// With its former port the connection goes on; otherwise its server resets it.
-#[inline(always)]
-fn is_picked_up(skb: Skb, cx: &mut Context) -> bool {
+/// A TCP connection that has lost its entry is picked up. With its former port it goes on;
+/// otherwise its server resets it.
+#[global]
+fn find_pod_opener(skb: Skb, cx: &mut Context) -> Opener {
+    let is_open = cx.ip.proto == PROTO_TCP && cx.flow.is_midstream() && cx.flow.tcp_flags & (TCP_SYN | TCP_RST) == 0;
+    if cx.flow.opens || cx.flow.is_generic() || (is_open && cx.conn.is(CtKind::MASQUERADE)) {
+        return Opener::Source;
+    }
     cx.key = cx.flow.tuple.reversed();
-    cx.ip.proto == PROTO_TCP
-        && cx.flow.is_midstream()
-        && cx.flow.tcp_flags & (TCP_SYN | TCP_RST) == 0
-        && (cx.conn.is(CtKind::MASQUERADE) || (cx.src.netns != 0 && !has_listener(skb, cx.src.netns, &mut cx.key)))
+    if !is_open || cx.src.netns == 0 || !is_connected(skb, cx.src.netns, &cx.key) {
+        return Opener::Unknown;
+    }
+    if has_listener(skb, cx.src.netns, &mut cx.key) { Opener::Destination } else { Opener::Source }
+}
+
+/// Finds the connection of a reply that the host stack has forwarded after its translation.
+#[global]
+pub fn track_reply(cx: &mut Context) {
+    cx.key = cx.flow.tuple.reversed();
+    let has_tuple = !matches!(cx.flow.transport, Transport::Fragment | Transport::Truncated);
+    if has_tuple
+        && find_connection(&cx.key, &mut cx.conn, cx.now)
+        && cx.conn.is(CtKind::MASQUERADE)
+        && !cx.conn.is_reply()
+    {
+        cx.conn.entry.flags |= CT_REPLY;
+    } else {
+        cx.conn.clear();
+    }
 }
 
 /// Leaves a packet from outside to the host, if its masqueraded connection has lost its port.
@@ -136,29 +165,34 @@ pub fn spare_inbound(skb: Skb, cx: &mut Context) -> Step {
     }
     // The replies of other protocols can be told from requests.
     let is_needed = cx.ip.proto == PROTO_UDP || cx.flow.is_generic();
+    // Policies track the flows that they allow. A datagram may also be a reply through a gateway.
+    if cx.is_enforced() || (is_needed && find_egress(&cx.ip.dst, &mut cx.egress) && !cx.egress.via.is_none()) {
+        return Ok(());
+    }
     drop_if(add_plain(skb, cx) == Err(Metric::DropTableFull.into()) && is_needed, Metric::DropTableFull)
 }
 
-/// Tracks the host's own flow of a protocol without ports, in place of a pod's to the same peer.
+/// Tracks a flow of the host whose socket the programs cannot find, so that no pod gets its tuple.
+/// If the protocol has no ports, a pod that has the tuple loses it.
 #[inline(always)]
-pub fn spare_generic(skb: Skb, cx: &mut Context) {
-    if !cx.is_on(CONFIG_MASQUERADE) || !skb.is_from_host() {
-        return;
-    }
-    track::track_packet(cx);
-    if cx.conn.is(CtKind::NONE) {
-        cx.conn.entry.to.set(&cx.flow.tuple);
-        if track::has_rival(cx, false, false) {
-            cx.rival.release();
-        }
+pub fn spare_host(skb: Skb, cx: &mut Context) {
+    if cx.is_on(CONFIG_MASQUERADE) && cx.conn.is(CtKind::NONE) && vacate_tuple(skb, cx) {
         // Without an entry, the next packet tries again.
         let _ = add_plain(skb, cx);
     }
 }
 
-/// Adds a connection without translation, which keeps masqueraded ones off its tuple.
 #[global]
-pub fn add_plain(skb: Skb, cx: &mut Context) -> Step {
+fn vacate_tuple(skb: Skb, cx: &mut Context) -> bool {
+    cx.conn.entry.to.set(&cx.flow.tuple);
+    if track::has_rival(cx, false, false) && cx.flow.is_generic() && skb.is_from_host() {
+        cx.rival.release();
+    }
+    cx.rival.is(CtKind::NONE)
+}
+
+#[global]
+fn add_plain(skb: Skb, cx: &mut Context) -> Step {
     cx.now = now();
     track::prepare(skb, cx, CtKind::PLAIN.0, false);
     // Packets with forged addresses must not leave entries that cannot be evicted.

@@ -23,7 +23,7 @@ use crate::observe::stats::{FLOW, REFUSED, add_stat};
 use crate::pipeline::{classify, route, track};
 use crate::rare::answer::{echo, reject};
 use crate::step::Step;
-use crate::table::address::{is_of_stack, is_pods, is_secondary, remote_flags};
+use crate::table::address::{find_egress, is_of_stack, is_pods, is_secondary, remote_flags};
 use crate::table::service::Services;
 
 /// The flags of a node port whose backends depend on the client.
@@ -136,10 +136,10 @@ pub fn refuse_transit(skb: Skb, cx: &mut Context) -> Step {
     let loops = SVC.contains(SvcKey::external_address(cx.ip.dst))
         && !is_discovery
         && (cx.flow.opens || !cx.is_on(CONFIG_FOREIGN))
-        && (remote_flags(&cx.ip.src) | remote_flags(&cx.ip.dst)) & REMOTE_PODS == 0
-        && !is_secondary(skb.ifindex())
+        && !is_pods(&cx.ip.dst)
+        && !find_egress(&cx.ip.src, &mut cx.egress)
         && cx.route.ask(skb.ifindex(), &cx.ip.src, &cx.ip.dst, ANY_LEN).find(skb, &cx.ip.dst, 0)
-        && !is_secondary(cx.route.fib.ifindex);
+        && (cx.route.fib.ifindex == skb.ifindex() || !(is_secondary(skb.ifindex()) || route::has_own_route(skb, cx)));
     if loops { refuse(skb, cx, Lookup::OtherPort) } else { Ok(()) }
 }
 

@@ -57,7 +57,13 @@ impl<'a> Host<'a> {
 pub(super) fn cluster(routing: &str) -> Cluster {
     let routing = if routing == "vxlan" { RoutingMode::Vxlan } else { RoutingMode::Native };
     let annotations = vec![("network.skep.io/service-translation", "packet")];
-    let cluster = Cluster::new(&Setup { pods: 3, routing, annotations, ..Setup::default() });
+    // No flow may expire between the rounds.
+    let tune = |options: &mut skep_bpf::Options| {
+        for name in ["udp", "udp-stream"] {
+            options.timeouts = options.timeouts.with(name, std::time::Duration::from_hours(1)).unwrap();
+        }
+    };
+    let cluster = Cluster::new(&Setup { pods: 3, tune, routing, annotations, ..Setup::default() });
     for (name, router) in [("node1", "outside"), ("node2", "outside"), ("outside", "node1")] {
         let netns = Host::named(&cluster, name).netns;
         for via in Host::named(&cluster, router).addresses {
