@@ -231,8 +231,11 @@ fn has_other_owner(skb: Skb, cx: &Context) -> bool {
     if cx.conn.entry.flags & CT_SNAT != 0 || !(cx.is_inbound() || cx.is_from_pod()) {
         return is_of_host(skb, &cx.key);
     }
-    if to.proto != PROTO_TCP || !cx.is_inbound() {
+    if to.proto != PROTO_TCP {
         return false;
+    }
+    if !cx.is_inbound() {
+        return to.src_port.get() < UNPRIVILEGED && cx.src.netns != 0 && is_connected(skb, cx.src.netns, &cx.key);
     }
     let netns = match cx.dst.netns {
         0 if is_node(&to.dst) => NODE_NETNS,
