@@ -14,8 +14,8 @@ if [ "$arch-$suite" = amd64-trixie ]; then
     packages=$packages,ufw,firewalld,nftables,iptables,docker.io,docker-cli,network-manager
     disabled="$disabled ufw firewalld nftables docker docker.socket NetworkManager NetworkManager-wait-online"
 elif [ "$suite" = bookworm ]; then
-    packages=$packages,nfs-kernel-server
-    disabled="$disabled nfs-server nfs-blkmap nfs-client.target rpcbind rpcbind.socket"
+    packages=$packages,nftables,nfs-kernel-server
+    disabled="$disabled nftables nfs-server nfs-blkmap nfs-client.target rpcbind rpcbind.socket"
 fi
 
 configure() {
