@@ -521,6 +521,10 @@ struct Dns {
     /// An external domain with its own DNS servers. May be repeated.
     #[arg(long = "stub-domain", value_name = "DOMAIN=ADDRESS[:PORT],…")]
     stub_domains: Vec<skep_noded::StubDomain>,
+    /// Minimum time for which a policy with domain names allows a resolved address, from 1s to 24h.
+    /// Raise it for clients that cache addresses beyond their TTL.
+    #[arg(long, default_value = "60s", value_name = "DURATION", value_parser = ttl_s)]
+    fqdn_min_ttl: u32,
 }
 
 impl Node {
@@ -552,7 +556,7 @@ impl Node {
         service_cidrs: &[IpNet],
     ) -> Result<skep_noded::Options> {
         let (links, node_ips, keep) = self.links_and_addresses()?;
-        let Dns { cluster_dns, cluster_domain, serve_dns, resolv_conf, stub_domains } = &self.dns;
+        let Dns { cluster_dns, cluster_domain, serve_dns, resolv_conf, stub_domains, fqdn_min_ttl } = &self.dns;
         let usual_dns = service_cidrs.first().and_then(skep_server::dns_address);
         let providers =
             self.image_credential_provider_config.clone().zip(self.image_credential_provider_bin_dir.clone());
@@ -562,6 +566,7 @@ impl Node {
             serve_dns: *serve_dns,
             resolv_conf: resolv_conf.clone().unwrap_or_else(usual_resolv_conf),
             stub_domains: stub_domains.clone(),
+            fqdn_ttl_min_s: *fqdn_min_ttl,
             name: name.to_owned(),
             state_dir,
             node_ips,
@@ -654,6 +659,11 @@ fn conntrack_timeouts(text: &str) -> Result<skep_noded::Timeouts, String> {
     })
 }
 
+fn ttl_s(text: &str) -> Result<u32, String> {
+    let seconds = u32::try_from(duration(text)?.as_secs()).ok();
+    seconds.filter(|seconds| (1..=86_400).contains(seconds)).ok_or_else(|| "expected 1s to 24h".to_owned())
+}
+
 /// Parses a duration such as 90s, 24h or 1m30s.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let time = text.parse::<jiff::SignedDuration>().ok().and_then(|time| time.try_into().ok());
@@ -724,6 +734,12 @@ mod tests {
             |listen: &str| listen.parse().is_ok_and(|it| ensure_distinct(it, ([192, 0, 2, 1], 6443).into()).is_ok());
         let all = ["127.0.0.1:6443", "0.0.0.0:6444", "192.0.2.1:6443", "0.0.0.0:6443", "[::]:6443"];
         assert_eq!(all.map(is_ok), [true, true, false, false, false]);
+    }
+
+    #[test]
+    fn the_minimum_ttl_is_from_a_second_to_a_day() {
+        let parsed = ["1s", "24h", "999ms", "24h1s", "60"].map(|text| ttl_s(text).ok());
+        assert_eq!(parsed, [Some(1), Some(86_400), None, None, None]);
     }
 
     #[test]

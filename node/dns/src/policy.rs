@@ -10,9 +10,6 @@ use skep_bpf::DomainRecorder;
 
 use crate::message::Reply;
 
-/// The shortest time for which an address is allowed, so that a client can use an answer whose TTL
-/// is about to end. The kernel's clock has whole seconds, so one is added to all.
-const TTL_MIN_S: u32 = 5;
 /// The addresses of one DNS answer that a policy allows by their name. Further ones are denied.
 #[doc(alias = "limit")]
 const ANSWER_ADDRESSES_MAX: usize = 128;
@@ -20,23 +17,27 @@ const ANSWER_ADDRESSES_MAX: usize = 128;
 const ALIASES_MAX: usize = 16;
 
 /// The node's maps.
-pub(crate) struct Policy(Mutex<DomainRecorder>);
+pub(crate) struct Policy {
+    recorder: Mutex<DomainRecorder>,
+    ttl_min_s: u32,
+}
 
 impl Policy {
     /// `None` if the maps cannot be opened. Names still resolve then.
-    pub(crate) fn open(pin_dir: &Path) -> Option<Self> {
+    pub(crate) fn open(pin_dir: &Path, ttl_min_s: u32) -> Option<Self> {
         let recorder = DomainRecorder::open(pin_dir).inspect_err(|error| {
             tracing::error!(%error, "failed to open the maps; policies allow no domain names");
         });
-        recorder.ok().map(|recorder| Self(Mutex::new(recorder)))
+        recorder.ok().map(|recorder| Self { recorder: Mutex::new(recorder), ttl_min_s })
     }
 
     /// Call it before the client gets the reply.
     pub(crate) fn record(&self, client: IpAddr, reply: &Reply) {
         let Some((name, text)) = reply.forwarded.as_ref().and_then(|name| Some((name, text(name)?))) else { return };
-        let addresses = addresses(name, &reply.answers);
+        let addresses = addresses(name, &reply.answers, self.ttl_min_s);
         if !addresses.is_empty()
-            && let Err(error) = self.0.lock().unwrap_or_else(PoisonError::into_inner).record(client, &text, &addresses)
+            && let Err(error) =
+                self.recorder.lock().unwrap_or_else(PoisonError::into_inner).record(client, &text, &addresses)
         {
             tracing::warn!(%client, name = text, %error, "failed to record an answer; policy may deny its addresses");
         }
@@ -44,7 +45,7 @@ impl Policy {
 
     /// Forgets the pods that are gone.
     pub(crate) fn sweep(&self) {
-        if let Err(error) = self.0.lock().unwrap_or_else(PoisonError::into_inner).sweep() {
+        if let Err(error) = self.recorder.lock().unwrap_or_else(PoisonError::into_inner).sweep() {
             tracing::warn!(%error, "failed to remove the resolved addresses of deleted pods");
         }
     }
@@ -58,7 +59,7 @@ fn text(name: &Name) -> Option<String> {
 }
 
 /// The addresses at the end of a name's CNAME chain, and for how many seconds they are allowed.
-fn addresses<'a>(mut name: &'a Name, answers: &'a [Record]) -> Vec<(IpAddr, u32)> {
+fn addresses<'a>(mut name: &'a Name, answers: &'a [Record], ttl_min_s: u32) -> Vec<(IpAddr, u32)> {
     for _ in 0..ALIASES_MAX {
         let alias = answers.iter().find_map(|record| match &record.data {
             RData::CNAME(target) if record.name == *name => Some(&target.0),
@@ -67,7 +68,8 @@ fn addresses<'a>(mut name: &'a Name, answers: &'a [Record]) -> Vec<(IpAddr, u32)
         let Some(target) = alias else { break };
         name = target;
     }
-    let address = |record: &Record| Some((record.data.ip_addr()?, record.ttl.max(TTL_MIN_S).saturating_add(1)));
+    // The kernel's clock has whole seconds, so one is added.
+    let address = |record: &Record| Some((record.data.ip_addr()?, record.ttl.max(ttl_min_s).saturating_add(1)));
     answers.iter().filter(|record| record.name == *name).filter_map(address).take(ANSWER_ADDRESSES_MAX).collect()
 }
 
@@ -78,14 +80,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_addresses_on_the_chain_count() {
+    fn only_addresses_on_the_chain_count_for_at_least_the_minimum_ttl() {
         let name = |text: &str| Name::from_ascii(text).unwrap();
         let alias = |from, to| Record::from_rdata(name(from), 60, RData::CNAME(CNAME(name(to))));
         let host = |own, last, ttl| Record::from_rdata(name(own), ttl, RData::A(A::new(192, 0, 2, last)));
         let answers =
             [host("c.", 1, 0), host("other.", 2, 60), alias("b.", "C."), alias("a.", "b."), host("c.", 3, 30)];
-        assert_eq!(addresses(&name("A."), &answers), [([192, 0, 2, 1].into(), 6), ([192, 0, 2, 3].into(), 31)]);
-        assert_eq!(addresses(&name("a."), &[alias("a.", "b."), alias("b.", "a.")]), []);
+        assert_eq!(addresses(&name("A."), &answers, 5), [([192, 0, 2, 1].into(), 6), ([192, 0, 2, 3].into(), 31)]);
+        assert_eq!(addresses(&name("a."), &[alias("a.", "b."), alias("b.", "a.")], 5), []);
+        assert_eq!(addresses(&name("a."), &answers, 60), [([192, 0, 2, 1].into(), 61), ([192, 0, 2, 3].into(), 61)]);
     }
 
     #[test]

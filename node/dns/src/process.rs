@@ -40,6 +40,8 @@ pub struct Options {
     pub dir: PathBuf,
     /// The pins of the node's maps, for policies with domain names.
     pub pin_dir: Option<PathBuf>,
+    /// Minimum time for which a policy with domain names allows a resolved address.
+    pub fqdn_ttl_min_s: u32,
 }
 
 /// The first line of the server's input.

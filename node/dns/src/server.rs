@@ -72,7 +72,7 @@ async fn run() -> io::Result<()> {
     let file = ZoneFile::new(&options.dir);
     let zone = Arc::new(RwLock::new(Zone::new(options.domain.clone(), options.addresses.clone())));
     let mut resolver = Resolver::new(Arc::clone(&zone), options.stubs.clone());
-    resolver.policy = options.pin_dir.as_deref().and_then(Policy::open);
+    resolver.policy = options.pin_dir.as_deref().and_then(|dir| Policy::open(dir, options.fqdn_ttl_min_s));
     let resolver = Arc::new(resolver);
     let links = Links::new(options.addresses.clone(), Arc::clone(&resolver), inheritance.sockets);
     let mut server = Server { options, zone: Arc::clone(&zone), resolver, wanted, links, upstreams: Vec::new() };

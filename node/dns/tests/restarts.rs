@@ -134,6 +134,7 @@ impl Node {
             stubs: vec![Stub { domain: SILENT.parse().unwrap(), servers: vec![self.silent.local_addr().unwrap()] }],
             dir: self.dir.path().to_owned(),
             pin_dir: None,
+            fqdn_ttl_min_s: 60,
         };
         let links = vec![PodLink { name: "pod".to_owned(), search: Vec::new() }];
         self.runtime.block_on(Process::start(options, links)).unwrap()

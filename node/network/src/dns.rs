@@ -70,6 +70,7 @@ pub(crate) fn start(
         stubs: options.stub_domains.iter().map(|stub| stub.0.clone()).collect(),
         dir: dns_dir(&options.state_dir),
         pin_dir: Some(options.pin_dir()),
+        fqdn_ttl_min_s: options.fqdn_ttl_min_s,
     };
     tasks.spawn("dns", move |stop| {
         let links = WatchStream::new(network.subscribe());

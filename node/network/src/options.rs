@@ -40,6 +40,8 @@ pub struct Options {
     pub resolv_conf: PathBuf,
     /// Domains outside the cluster that have DNS servers of their own.
     pub stub_domains: Vec<StubDomain>,
+    /// Minimum time for which a policy with domain names allows a resolved address.
+    pub fqdn_ttl_min_s: u32,
     /// How packets reach the pods of other nodes.
     pub routing: RoutingMode,
     /// How they are encrypted.

@@ -77,6 +77,8 @@ pub struct Options {
     pub resolv_conf: PathBuf,
     /// External domains with their own DNS servers.
     pub stub_domains: Vec<StubDomain>,
+    /// Minimum time for which a policy with domain names allows a resolved address.
+    pub fqdn_ttl_min_s: u32,
     /// How packets reach the pods of other nodes.
     pub routing: RoutingMode,
     /// How they are encrypted.
@@ -155,6 +157,7 @@ impl Default for Options {
             cluster_domain: "cluster.local".to_owned(),
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
             stub_domains: Vec::new(),
+            fqdn_ttl_min_s: 60,
             serve_host: false,
             host_paths: false,
             routing: RoutingMode::Native,
@@ -262,6 +265,7 @@ impl Options {
             cluster_domain: self.cluster_domain.clone(),
             resolv_conf: self.resolv_conf.clone(),
             stub_domains: self.stub_domains.clone(),
+            fqdn_ttl_min_s: self.fqdn_ttl_min_s,
             routing: self.routing,
             encryption: self.encryption,
             failsafe_ports: self.failsafe_ports.iter().copied().chain([self.kubelet_port]).collect(),
