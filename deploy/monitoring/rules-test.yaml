@@ -16,6 +16,8 @@ tests:
         values: 0+600x30
       - series: skep_bpf_map_pressure{job="node", node="a", map="SVC"}
         values: 0.95x30
+      - series: skep_bpf_map_pressure{job="node", node="a", map="AFFINITY"}
+        values: 1x30
       - series: skep_bpf_map_pressure{job="node", node="a", map="CONNTRACK"}
         values: 0.5x30
     alert_rule_test:

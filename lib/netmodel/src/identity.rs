@@ -1,6 +1,6 @@
 //! Security identities: numeric IDs for pods that policies cannot tell apart.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -74,21 +74,25 @@ pub(crate) fn proto_number(name: Option<&str>) -> Option<u8> {
     }
 }
 
-/// IDs of identities, namespaces, address blocks and policies, by their texts. A daemon never
-/// reuses an ID, so stale map entries match nothing new.
+/// IDs of identities, namespaces, address blocks and policies, by their texts. A daemon reuses an
+/// ID only after four billion others, so stale map entries match nothing new.
 #[derive(Debug)]
 pub(crate) struct Ids {
     by_text: HashMap<String, u32>,
     /// Ids of an earlier daemon, which are reused for the same texts.
     former: HashMap<String, u32>,
-    next: u32,
+    /// All ids of the earlier daemon. No other text gets one, because they may be just ahead.
+    inherited: HashSet<u32>,
+    /// The values of `by_text`.
+    used: HashSet<u32>,
+    last: u32,
 }
 
 impl Ids {
     pub(crate) fn new(former: impl IntoIterator<Item = (u32, String)>) -> Self {
-        let former: HashMap<String, u32> = former.into_iter().map(|(id, text)| (text, id)).collect();
-        let next = former.values().map(|id| id + 1).max().unwrap_or(ID_MIN).max(ID_MIN);
-        Self { by_text: HashMap::new(), former, next }
+        let (inherited, former): (HashSet<_>, _) = former.into_iter().map(|(id, text)| (id, (text, id))).unzip();
+        let last = inherited.iter().copied().max().unwrap_or(0);
+        Self { by_text: HashMap::new(), former, inherited, used: HashSet::new(), last }
     }
 
     /// The ID of a text that [`shorten`] returned.
@@ -96,16 +100,25 @@ impl Ids {
         if let Some(&id) = self.by_text.get(text) {
             return id;
         }
-        let id = self.former.remove(text).unwrap_or_else(|| {
-            self.next += 1;
-            self.next - 1
-        });
+        let id = self.former.remove(text).unwrap_or_else(|| self.next_free());
+        self.used.insert(id);
         self.by_text.insert(text.to_owned(), id);
         id
     }
 
     pub(crate) fn release(&mut self, text: &str) {
-        self.by_text.remove(text);
+        if let Some(id) = self.by_text.remove(text) {
+            self.used.remove(&id);
+        }
+    }
+
+    fn next_free(&mut self) -> u32 {
+        loop {
+            self.last = self.last.wrapping_add(1).max(ID_MIN);
+            if !self.used.contains(&self.last) && !self.inherited.contains(&self.last) {
+                return self.last;
+            }
+        }
     }
 }
 
@@ -131,6 +144,16 @@ mod tests {
         assert_eq!((ids.allocate("b"), ids.allocate("c"), ids.allocate("b")), (30, 31, 30));
         ids.release("b");
         assert_eq!((ids.allocate("b"), ids.allocate("a")), (32, 20));
+    }
+
+    #[test]
+    fn ids_wrap_around_those_that_are_reserved_or_in_use() {
+        let mut ids = Ids::new([16, 18, u32::MAX - 1].map(|id| (id, String::new())));
+        assert_eq!(["a", "b", "c"].map(|text| ids.allocate(text)), [u32::MAX, 17, 19]);
+        ids.release("c");
+        ids.last = u32::MAX - 2;
+        assert_eq!(ids.allocate("d"), 19);
+        assert_eq!(Ids::new([(u32::MAX, String::new())]).allocate("a"), ID_MIN);
     }
 
     #[test]

@@ -227,10 +227,11 @@ impl Datapath {
     /// # Errors
     /// The pod's interface is gone, or a map cannot be written.
     pub fn upsert_endpoint(&self, spec: &EndpointSpec) -> Result<u32, Error> {
-        let state = self.state();
-        let enforced = spec.addresses.iter().filter_map(|address| state.enforced.get(address));
-        let flags = enforced.fold(0, |all, flags| all | flags);
-        endpoint::upsert(&self.inspect().maps, spec, flags)
+        self.with_growth(|state, inspector| {
+            let enforced = spec.addresses.iter().filter_map(|address| state.enforced.get(address));
+            let flags = enforced.fold(0, |all, flags| all | flags);
+            endpoint::upsert(&inspector.maps, spec, flags)
+        })
     }
 
     /// Removes a local pod with all its addresses and connections; `false` if none was known.

@@ -2,7 +2,8 @@
 //!
 //! The DNS server writes them itself. With a block for each address, as in Cilium, each answer
 //! would change the policy tables and wait for the daemon. Entries are per pod, so that one pod
-//! cannot displace another's. An expired entry stays, and matches only open connections.
+//! displaces only those of a pod that has more. An expired entry stays, and matches only open
+//! connections.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
@@ -17,7 +18,7 @@ use crate::{Error, Inspector};
 
 /// The addresses that a node remembers for a pod, of names that policies allow. At the limit, it
 /// forgets the eighth that has been expired and unused for longest. A node has room for 128 pods at
-/// the limit; beyond that, new addresses are denied.
+/// the limit; beyond that, the pod with the most addresses loses an eighth.
 #[doc(alias = "limit")]
 const POD_ADDRESSES_MAX: usize = 1_024;
 
@@ -66,7 +67,7 @@ impl DomainRecorder {
     /// is in lower case and has no final dot. Each address has its TTL in seconds.
     ///
     /// # Errors
-    /// A map cannot be read or written, or is full.
+    /// A map cannot be read or written.
     pub fn record(&mut self, client: IpAddr, name: &str, addresses: &[(IpAddr, u32)]) -> Result<(), Error> {
         let wildcards = name.match_indices('.').map(|(at, _)| format!("*{}", &name[at..]));
         let mut patterns = Vec::new();
@@ -79,10 +80,19 @@ impl DomainRecorder {
             let key = ResolvedKey { ifindex, addr: address.into() };
             let mut value = match self.resolved.get(&key)? {
                 Some(value) => value,
-                None => self.make_room(ifindex).map(|()| Resolved::default())?,
+                None => self.make_room(ifindex, POD_ADDRESSES_MAX).map(|()| Resolved::default())?,
             };
             patterns.iter().for_each(|&id| add(&mut value, id, now_s().saturating_add(ttl_s)));
-            self.resolved.put(&key, &Resolved { name: Name::new(name), ..value })?;
+            value.name = Name::new(name);
+            match self.resolved.put(&key, &value) {
+                // Expired entries stay, so the map would be full for as long as their pods run.
+                Err(Error::Full(_)) => {
+                    let largest = self.held.iter().max_by_key(|(_, held)| held.len()).map_or(ifindex, |(pod, _)| *pod);
+                    self.make_room(largest, 1)?;
+                    self.resolved.put(&key, &value)?;
+                }
+                written => written?,
+            }
             self.held.entry(ifindex).or_default().insert(key.addr);
         }
         Ok(())
@@ -105,8 +115,9 @@ impl DomainRecorder {
         Ok(())
     }
 
-    fn make_room(&mut self, ifindex: u32) -> Result<(), Error> {
-        let Some(held) = self.held.get_mut(&ifindex).filter(|held| held.len() >= POD_ADDRESSES_MAX) else {
+    /// Forgets an eighth of the addresses of a pod that has at least `limit`.
+    fn make_room(&mut self, ifindex: u32, limit: usize) -> Result<(), Error> {
+        let Some(held) = self.held.get_mut(&ifindex).filter(|held| held.len() >= limit) else {
             return Ok(());
         };
         let mut by_age = Vec::new();
@@ -115,7 +126,7 @@ impl DomainRecorder {
             by_age.push((value.expires_s.into_iter().fold(value.used_s, u32::max), addr));
         }
         by_age.sort_unstable();
-        for (_, addr) in by_age.into_iter().take(POD_ADDRESSES_MAX / 8) {
+        for (_, addr) in by_age.into_iter().take(held.len().div_ceil(8)) {
             self.resolved.delete(&ResolvedKey { ifindex, addr })?;
             held.remove(&addr);
         }

@@ -71,8 +71,10 @@ impl Inspector {
     pub fn policy_ids(&self) -> Result<Vec<(u32, String)>, Error> {
         let names = self.names(NAME_POLICY)?;
         // `RESOLVED` outlives the patterns, whose ids must not come to mean something else.
-        let used = self.maps.resolved.dump()?.into_iter().flat_map(|(_, value)| value.patterns).max();
-        let retired = used.filter(|id| *id != 0 && !names.contains_key(id)).map(|id| (id, String::new()));
+        let used: BTreeSet<u32> =
+            self.maps.resolved.dump()?.into_iter().flat_map(|(_, value)| value.patterns).collect();
+        let retired: Vec<_> =
+            used.into_iter().filter(|id| *id != 0 && !names.contains_key(id)).map(|id| (id, String::new())).collect();
         Ok(names.into_iter().chain(retired).collect())
     }
 
