@@ -4,6 +4,7 @@ mod kubelet;
 
 use std::fs::File;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -373,6 +374,12 @@ pub(crate) struct Node {
     /// generic=10m].
     #[arg(long, value_name = "STATE=DURATION,...", value_parser = conntrack_timeouts)]
     pub(crate) conntrack_timeouts: Option<skep_noded::Timeouts>,
+    /// Sizes of eBPF maps, e.g. AFFINITY=100000. Existing maps keep theirs until a reboot.
+    #[arg(long, value_name = "MAP=ENTRIES,...")]
+    pub(crate) bpf_map_sizes: Option<skep_noded::MapSizes>,
+    /// Source ports for masqueraded connections [default: 1024-65535].
+    #[arg(long, value_name = "FIRST-LAST", value_parser = port_range)]
+    pub(crate) snat_port_range: Option<RangeInclusive<u16>>,
     /// Give new pods netkit interfaces instead of veths, if the kernel has them.
     #[arg(long)]
     netkit: bool,
@@ -589,6 +596,8 @@ impl Node {
             xdp: self.xdp,
             conntrack_max: self.conntrack_max,
             conntrack_timeouts: self.conntrack_timeouts.unwrap_or_default(),
+            map_sizes: self.bpf_map_sizes.unwrap_or_default(),
+            snat_ports: self.snat_port_range.clone(),
             service_translation: self.service_translation,
             netkit: self.netkit,
             masquerade_except: self.masquerade_except.clone(),
@@ -657,6 +666,11 @@ fn conntrack_timeouts(text: &str) -> Result<skep_noded::Timeouts, String> {
         let (state, timeout) = pair.trim().split_once('=').ok_or("expected STATE=DURATION, such as udp=10s")?;
         timeouts.with(state, duration(timeout)?)
     })
+}
+
+fn port_range(text: &str) -> Result<RangeInclusive<u16>, &'static str> {
+    let range = text.split_once('-').and_then(|(first, last)| Some(first.parse().ok()?..=last.parse().ok()?));
+    range.filter(|it| *it.start() >= 1024 && !it.is_empty()).ok_or("expected a range within 1024-65535")
 }
 
 fn ttl_s(text: &str) -> Result<u32, String> {
@@ -740,6 +754,12 @@ mod tests {
     fn the_minimum_ttl_is_from_a_second_to_a_day() {
         let parsed = ["1s", "24h", "999ms", "24h1s", "60"].map(|text| ttl_s(text).ok());
         assert_eq!(parsed, [Some(1), Some(86_400), None, None, None]);
+    }
+
+    #[test]
+    fn snat_ports_are_unprivileged() {
+        let parsed = ["1024-65535", "1023-2000", "2001-2000", "2000"].map(|text| port_range(text).ok());
+        assert_eq!(parsed, [Some(1024..=65535), None, None, None]);
     }
 
     #[test]

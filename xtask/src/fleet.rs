@@ -133,8 +133,7 @@ fn start(name: &str, up: &Up) -> Result<()> {
         listen: up.listen,
         server_args: up.server_args.clone(),
         node_args,
-        disk_mib: None,
-        racks: false,
+        ..Options::default()
     };
     let fleet = Fleet::start(name, &cluster::artifacts(Profile::Dev)?, options)?;
     say(&format!(

@@ -13,6 +13,7 @@ const EXAMPLES: &str = "\
 Examples:
   ./x soak --release                       1,000 kills
   ./x soak --kills 50 --seed 7 -o json
+  ./x soak --aged                          one node whose tables fill and whose counters wrap
   ./x soak --skep /usr/bin/skep
 
 Exit codes: 0 every check passed, 1 a check failed or the run was interrupted. See docs/soak.md.";
@@ -20,6 +21,9 @@ Exit codes: 0 every check passed, 1 a check failed or the run was interrupted. S
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
+    /// Instead of injecting faults, fill each table and wrap each counter of one node.
+    #[arg(long, conflicts_with_all = ["kills", "seed"])]
+    aged: bool,
     /// Stop after this many kills.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
     kills: u32,
@@ -56,5 +60,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     command.arg("--logs").arg(paths::cache().join("soak"));
     command.args(["--kills", &args.kills.to_string(), "--name", &args.name, "--output", &args.output]);
     command.args(args.seed.map(|seed| format!("--seed={seed}")));
+    if args.aged {
+        // glibc would keep over 100 MiB of freed memory, in which a leak could hide.
+        command.arg("--aged").env("MALLOC_ARENA_MAX", "1").env("MALLOC_MMAP_THRESHOLD_", "65536");
+    }
     Err(command.exec()).context("run skep-soak")
 }

@@ -41,6 +41,8 @@ pub(super) async fn run(args: &super::Args) -> Result<()> {
         xdp: args.node.xdp,
         conntrack_max: args.node.conntrack_max,
         conntrack_timeouts: args.node.conntrack_timeouts.unwrap_or_default(),
+        map_sizes: args.node.bpf_map_sizes.unwrap_or_default(),
+        snat_ports: args.node.snat_port_range.clone(),
         cgroup: args.proxy.cgroup_root.clone(),
         netns_dir: args.proxy.netns_dir.clone(),
         healthz: Some(args.proxy.healthz_bind_address),

@@ -23,5 +23,5 @@ pub use component::Component;
 pub use file::{LogFile, LogFileOptions};
 pub use logging::{InitError, Settings, init};
 pub use metrics::{Buckets, Counter, Family, Gauge, Histogram, Histograms, Labels, Registry};
-pub use text::{CONTENT_TYPE, Distribution, Sample, labels, write_histograms, write_metric};
+pub use text::{CONTENT_TYPE, Distribution, Sample, labels, write_histograms, write_metric, write_pressure};
 pub use traces::{RecordedSpans, TracesError, finish_traces, layer as traces_layer, receive_span, send_span};

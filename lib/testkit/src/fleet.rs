@@ -203,6 +203,12 @@ impl Fleet {
         read(self.on_node(node, "skep")?.arg("net").args(args))
     }
 
+    /// A node's network namespace.
+    #[must_use]
+    pub fn netns(&self, node: &str) -> Netns {
+        Netns::existing(&netns_name(node))
+    }
+
     /// A node's state directory.
     #[must_use]
     pub fn node_dir(&self, node: &str) -> PathBuf {
@@ -378,7 +384,7 @@ impl Fleet {
         if options.server_args.iter().all(|arg| arg != "--cluster-cidr") {
             command.args(["--cluster-cidr", &options.family.cluster_cidr()]);
         }
-        command.args(["--service-cidr", &options.family.service_cidr()]).args(&options.server_args);
+        command.args(["--service-cidr", &options.service_cidr()]).args(&options.server_args);
         if !join.is_empty() {
             command.args(["--join", &format!("https://{}", self.server_address(1))]).args(join);
         }
@@ -519,7 +525,7 @@ impl Fleet {
         command.arg("--state-dir").arg(self.node_dir(node));
         let addresses = self.record.addresses(self.record.number(node)?);
         command.args(["--link", switch::LINK, "--node-ip", &addresses]);
-        command.args(["--service-cidr", &self.record.options.family.service_cidr()]);
+        command.args(["--service-cidr", &self.record.options.service_cidr()]);
         // Without archives, the node uses its built-in pause image.
         if !self.artifacts.images.is_empty() {
             command.args(["--sandbox-image", cluster::PAUSE]);

@@ -3,7 +3,7 @@
 //! User space only changes a row's status. Programs add and remove connections, so a daemon that is
 //! killed leaves nothing half done.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use aya::Pod;
 use skep_abi::{
-    CONNTRACK, CT_ALLOWED, CT_COUNTS, CT_DENIED, CT_ENDED, CT_REPLY, CT_SWEEP_ROWS, CT_TICK_BITS, CtCounts, CtEntry,
-    CtRow, CtState, CtStatus, CtSweep, Ip, NAME_SERVICE, PROTO_TCP, Tuple, ZONE_NODE,
+    Be16, CONNTRACK, CT_ALLOWED, CT_COUNTS, CT_DENIED, CT_ENDED, CT_REPLY, CT_SWEEP_ROWS, CT_TICK_BITS, CtCounts,
+    CtEntry, CtRow, CtState, CtStatus, CtSweep, Ip, NAME_SERVICE, PROTO_TCP, Tuple, ZONE_NODE,
 };
 use skep_logic::{ETH_LEN, ticks_left};
 
@@ -114,6 +114,21 @@ impl Inspector {
         let both = MappedRows::<CtCounts>::open(&self.pins, &CT_COUNTS, false)?.get(0).map(|it| [it.charged, it.used]);
         let [open, used] = both.unwrap_or_default().map(|count| count.max(0).cast_unsigned());
         Ok(ConnectionCounts { open, used, rows: self.config()?.ct_rows })
+    }
+
+    /// The fraction of the SNAT ports in use, towards the destination that has the most.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn snat_pressure(&self) -> Result<f64, Error> {
+        let config = self.config()?;
+        let (ports, mut used) = (config.nat_port_min..=config.nat_port_max, HashMap::<Tuple, u32>::new());
+        self.visit_connections(|row, CtEntry { to, .. }, _| {
+            if to.src != row.original.src && ports.contains(&to.src_port.get()) {
+                *used.entry(Tuple { src_port: Be16::new(0), ..*to }).or_default() += 1;
+            }
+        })?;
+        Ok(f64::from(used.into_values().max().unwrap_or(0)) / ports.len() as f64)
     }
 
     /// Deletes connections, and returns how many still existed. It needs no daemon.

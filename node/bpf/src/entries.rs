@@ -1,17 +1,21 @@
 //! The elements of any map, as text.
 
+use std::collections::BTreeSet;
+use std::os::fd::AsFd as _;
+
 use aya::Pod;
 use skep_abi::{
     AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, Backend, CONFIG, CONNECTIONS, CONNTRACK, CT_INDEX, CtRow, CtState, DOMAINS,
     EGRESS, ENDPOINTS, FRAGMENTS, FragmentKey, FragmentPorts, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS,
-    MaglevRow, MapSpec, NAMES, NODE_ADDRS, POD_NETNS, POLICY, POLICY_STATE, POLICY_VERSION, RESOLVED, ROUTE_MTU,
-    SOURCES, SVC, TURNS, UDP_ORIGIN,
+    MaglevRow, MapKind, MapSpec, NAMES, NODE_ADDRS, POD_NETNS, POLICY, POLICY_STATE, POLICY_VERSION, RESOLVED,
+    ROUTE_MTU, SOURCES, SVC, TURNS, UDP_ORIGIN,
 };
 use skep_tables::{MapEntry, Show};
 
+use crate::error::Context as _;
 use crate::mapped::MappedRows;
 use crate::table::Table;
-use crate::{Error, Inspector};
+use crate::{Error, Inspector, sys};
 
 impl Inspector {
     /// The elements of a map, sorted. Of arrays, these are the rows that are in use. `None` if
@@ -74,6 +78,18 @@ impl Inspector {
         };
         entries.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         Ok(Some(entries))
+    }
+
+    /// The keys of a hash map that is not per CPU. Other maps have none.
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    pub fn keys(&self, map: &str) -> Result<BTreeSet<Vec<u8>>, Error> {
+        let spec = MAPS.iter().find(|spec| spec.name == map && matches!(spec.kind, MapKind::Hash | MapKind::LruHash));
+        let Some(spec) = spec else { return Ok(BTreeSet::new()) };
+        let fd = self.pins.require_map(spec)?;
+        let dump = sys::info(fd.as_fd()).and_then(|info| sys::dump(fd.as_fd(), &info));
+        Ok(dump.context(|| format!("list map {map}"))?.0.chunks(spec.key_size as usize).map(<[u8]>::to_vec).collect())
     }
 }
 

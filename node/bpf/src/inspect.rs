@@ -418,6 +418,7 @@ impl Inspector {
             name if name == IPCACHE.name => Some(maps.ipcache.dump()?.len()),
             name if name == BACKENDS.name => Some(self.rows_in_use(|frontend| (frontend.base, list_end(frontend)))?),
             name if name == MAGLEV.name => Some(self.rows_in_use(|frontend| (frontend.maglev, table_end(frontend)))?),
+            name if spec.kind == MapKind::LruHash => Some(self.keys(name)?.len()),
             _ => None,
         };
         Ok(MapRow {

@@ -17,6 +17,7 @@
 
 mod address;
 mod affinity;
+mod age;
 mod announce;
 mod attach;
 mod balance;
@@ -58,6 +59,7 @@ mod uplink;
 mod xdp;
 
 pub use affinity::AffinityRow;
+pub use age::{HasWrapped, Wrapping};
 pub use announce::{Gateway, Memberships};
 pub use balance::{Drift, Location, Open, OpenConnections, Suspects};
 pub use capture::{CapturedPacket, PacketCapture};
@@ -70,7 +72,7 @@ pub use error::Error;
 pub use events::{FlowEvents, event_time, netns_cookies};
 pub use explain::{Explainer, Explanation, Outcome, Question, Step, Surroundings, Verdict};
 pub use inspect::{CounterRow, EndpointRow, Inspector, MapRow, ProgramRow};
-pub use options::{Options, Sizes, Timeouts};
+pub use options::{MapSizes, Options, Sizes, Timeouts};
 pub use pin::{detach_all, pin_dir};
 pub use probe::probe_kernel;
 pub use reconnect::reconnect_udp_sockets;

@@ -3,13 +3,16 @@
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::time::Duration;
 
 use skep_abi::{
-    AFFINITY, BACKENDS, CONNTRACK, CT_INDEX, CT_TICK_BITS, CtState, CtTimeouts, IPCACHE, MapSpec, SVC, UDP_ORIGIN,
+    AFFINITY, BACKENDS, CONNTRACK, CT_INDEX, CT_TICK_BITS, CtState, CtTimeouts, DOMAINS, IPCACHE, MAGLEV, MAPS,
+    MapKind, MapSpec, SVC, UDP_ORIGIN,
 };
 
 use crate::Xdp;
+use crate::pin::is_fixed;
 
 /// Settings of a node's datapath.
 #[derive(Clone, Debug)]
@@ -109,6 +112,45 @@ pub struct Sizes {
     pub connections: u32,
     /// Prefixes of the cluster: each node's pods and addresses.
     pub prefixes: u32,
+    /// Sizes that take precedence over the others.
+    pub by_name: MapSizes,
+}
+
+/// Sizes of single maps, such as `AFFINITY=100000,RECENT=65536`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MapSizes([u32; MAPS.len()]);
+
+impl Default for MapSizes {
+    fn default() -> Self {
+        Self([0; MAPS.len()])
+    }
+}
+
+impl FromStr for MapSizes {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut sizes = Self::default();
+        for pair in text.split(',') {
+            let (name, size) = pair.trim().split_once('=').ok_or("expected MAP=ENTRIES, such as AFFINITY=100000")?;
+            let Some(index) = MAPS.iter().position(|spec| spec.name == name && is_resizable(spec)) else {
+                let names: Vec<_> = MAPS.iter().filter(|spec| is_resizable(spec)).map(|spec| spec.name).collect();
+                return Err(format!("cannot set the size of {name:?}: expected one of {}", names.join(", ")));
+            };
+            let size = size.parse().ok().filter(|size| (1..=1 << 24).contains(size));
+            sizes.0[index] = size.ok_or_else(|| format!("invalid size of {name}: expected 1 to 16777216"))?;
+        }
+        Ok(sizes)
+    }
+}
+
+/// Programs know the lengths of most arrays. `CT_INDEX` follows the connection table, and `DOMAINS`
+/// the limit on policies.
+fn is_resizable(spec: &MapSpec) -> bool {
+    match spec.kind {
+        MapKind::Array | MapKind::PerCpuArray | MapKind::RingBuf => [BACKENDS, MAGLEV].contains(spec),
+        _ => !is_fixed(spec) && ![CT_INDEX, DOMAINS].contains(spec),
+    }
 }
 
 impl Options {
@@ -138,13 +180,22 @@ impl Options {
 impl Default for Sizes {
     fn default() -> Self {
         let connections = connections_for(nix::sys::sysinfo::sysinfo().map_or(0, |info| info.ram_total()));
-        Self { services: SVC.entries, backends: BACKENDS.entries, connections, prefixes: IPCACHE.entries }
+        Self {
+            services: SVC.entries,
+            backends: BACKENDS.entries,
+            connections,
+            prefixes: IPCACHE.entries,
+            by_name: MapSizes::default(),
+        }
     }
 }
 
 impl Sizes {
     /// Size for a new map.
     pub(crate) fn of(&self, spec: &MapSpec) -> u32 {
+        if let Some((_, size)) = MAPS.iter().zip(self.by_name.0).find(|(map, size)| *map == spec && *size > 0) {
+            return size;
+        }
         match spec.name {
             name if name == SVC.name => self.services,
             name if name == BACKENDS.name => self.backends,
@@ -166,5 +217,19 @@ fn connections_for(memory_bytes: u64) -> u32 {
         2..48 => CONNTRACK.entries,
         48..96 => CONNTRACK.entries * 2,
         _ => CONNTRACK.entries * 4,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_by_name_are_checked_and_take_precedence() {
+        let sizes = Sizes { by_name: "SVC=7, MAGLEV=9".parse().unwrap(), ..Sizes::default() };
+        assert_eq!([SVC, MAGLEV, BACKENDS].map(|spec| sizes.of(&spec)), [7, 9, BACKENDS.entries]);
+        for bad in ["SVC", "SVC=0", "SVC=16777217", "OTHER=1", "CT_INDEX=1", "ATTEMPTS=1", "SOCK_ORIGIN=1"] {
+            assert!(bad.parse::<MapSizes>().is_err(), "{bad}");
+        }
     }
 }

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Weak;
 
-use skep_bpf::ServiceStatsRow;
+use ipnet::IpNet;
+use skep_bpf::{Error, ServiceStatsRow};
 use skep_netmodel::{Backend, BackendState, Ejection, PortName, WEIGHT_DEFAULT};
 use skep_observe::{Inspector, Verify as _};
-use skep_telemetry::{Component, Sample, labels, write_histograms, write_metric};
+use skep_telemetry::{Component, Sample, labels, write_histograms, write_metric, write_pressure};
 
 use crate::services::ServiceTables;
 
@@ -22,15 +23,27 @@ const LATENCIES_US: [u32; 6] = [64, 256, 1 << 10, 1 << 13, 1 << 16, 1 << 20];
 const BACKEND_SAMPLES_MAX: usize = 4_096;
 
 /// Registers the metrics of the datapath that is pinned in a directory.
-pub(crate) fn register(pin_dir: PathBuf, tables: Weak<ServiceTables>) {
+pub(crate) fn register(pin_dir: PathBuf, tables: Weak<ServiceTables>, pod_cidrs: Vec<IpNet>) {
     Component::Node.registry().add_source(move |text| {
         // The datapath may have ended.
         let (Ok(inspector), Some(tables)) = (Inspector::open(&pin_dir), tables.upgrade()) else { return };
         write_backends(text, &tables);
-        if let Err(error) = write(text, &inspector, &tables) {
+        if let Err(error) =
+            write(text, &inspector, &tables).and_then(|()| write_allocators(text, &inspector, &pod_cidrs))
+        {
             tracing::warn!(error = %error, "failed to read datapath metrics");
         }
     });
+}
+
+fn write_allocators(text: &mut String, inspector: &Inspector, pod_cidrs: &[IpNet]) -> Result<(), Error> {
+    let pods = inspector.endpoints()?;
+    let pod_ips = pod_cidrs.iter().map(|range| {
+        let used = pods.iter().filter(|pod| range.contains(&pod.address)).count();
+        (if range.addr().is_ipv4() { "pod_ipv4" } else { "pod_ipv6" }, used as f64 / range.hosts().size_hint().0 as f64)
+    });
+    write_pressure(text, pod_ips.chain([("snat_ports", inspector.snat_pressure()?)]));
+    Ok(())
 }
 
 /// Only unusual backends have samples, because there may be a million others.
@@ -57,7 +70,7 @@ fn write_backends(text: &mut String, tables: &ServiceTables) {
     write_metric(text, "skep_service_backend_ejected", "gauge", "1 while this node avoids a backend", samples(ejected));
 }
 
-fn write(text: &mut String, inspector: &Inspector, tables: &ServiceTables) -> Result<(), Box<dyn std::error::Error>> {
+fn write(text: &mut String, inspector: &Inspector, tables: &ServiceTables) -> Result<(), Error> {
     let counters = inspector.counters()?;
     let count = |drops: bool, label: &'static str| {
         let rows = counters.iter().filter(move |row| DROPS.contains(&(row.metric as u32)) == drops);

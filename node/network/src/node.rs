@@ -75,7 +75,7 @@ impl NodeNetwork {
         let uplinks = Arc::new(uplinks);
         self.links = Some(Arc::clone(&uplinks));
         let tables = Arc::new(ServiceTables::new(Arc::clone(&datapath)));
-        metrics::register(self.options.pin_dir(), Arc::downgrade(&tables));
+        metrics::register(self.options.pin_dir(), Arc::downgrade(&tables), self.options.pod_cidrs.clone());
         self.peers.register_metrics();
         self.tables = Some(Arc::clone(&tables));
         let (server, failsafe) = (dns_server_pod(&self.options.dns_addresses), self.options.failsafe_ports.clone());
@@ -121,6 +121,8 @@ impl NodeNetwork {
         options.xdp = self.options.xdp;
         options.timeouts = self.options.conntrack_timeouts;
         options.sizes.connections = self.options.conntrack_max.unwrap_or(options.sizes.connections);
+        options.sizes.by_name = self.options.map_sizes;
+        options.nat_ports = self.options.snat_ports.clone().unwrap_or(options.nat_ports);
         options.addresses.clone_from(&self.options.node_ips);
         Datapath::open(&options).context("start the datapath")
     }

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::net::{AddrParseError, IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::str::FromStr;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use ipnet::IpNet;
-use skep_bpf::{Timeouts, Xdp};
+use skep_bpf::{MapSizes, Timeouts, Xdp};
 use skep_cni::{OVERHEAD_V4, OVERHEAD_V6, WIREGUARD_OVERHEAD_V4, WIREGUARD_OVERHEAD_V6};
 use skep_dns::{Name, Stub};
 use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation};
@@ -56,6 +57,10 @@ pub struct Options {
     pub conntrack_max: Option<u32>,
     /// Idle timeouts of tracked connections.
     pub conntrack_timeouts: Timeouts,
+    /// Sizes of new maps.
+    pub map_sizes: MapSizes,
+    /// SNAT source ports; `None` for the default.
+    pub snat_ports: Option<RangeInclusive<u16>>,
     /// Where connections to Services are translated, for pods that do not choose.
     pub service_translation: ServiceTranslation,
     /// Whether pods get netkit interfaces, if the kernel has them.

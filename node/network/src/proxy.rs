@@ -10,6 +10,7 @@ mod node;
 
 use std::future::ready;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ use futures::stream::select;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::runtime::watcher::Config;
-use skep_bpf::{Datapath, Timeouts, Xdp};
+use skep_bpf::{Datapath, MapSizes, Timeouts, Xdp};
 use skep_informer::{Recorder, watch};
 use skep_netmodel::NodeIdentity;
 use skep_netstream::Item;
@@ -60,6 +61,10 @@ pub struct ProxyOptions {
     pub conntrack_max: Option<u32>,
     /// Idle timeouts of tracked connections.
     pub conntrack_timeouts: Timeouts,
+    /// Sizes of new maps.
+    pub map_sizes: MapSizes,
+    /// SNAT source ports; `None` for the default.
+    pub snat_ports: Option<RangeInclusive<u16>>,
     /// The cgroup2 directory below which sockets are translated. If `None`, the whole hierarchy.
     pub cgroup: Option<PathBuf>,
     /// The directory in which the container runtime keeps the pods' network namespaces.
@@ -108,6 +113,8 @@ impl ProxyOptions {
         options.xdp = self.xdp;
         options.timeouts = self.conntrack_timeouts;
         options.sizes.connections = self.conntrack_max.unwrap_or(options.sizes.connections);
+        options.sizes.by_name = self.map_sizes;
+        options.nat_ports = self.snat_ports.clone().unwrap_or(options.nat_ports);
         Datapath::open(&options).context("start the datapath")
     }
 }
@@ -136,7 +143,7 @@ async fn serve(
 ) -> Result<()> {
     let links = Arc::new(Links::open(datapath, &options.links, &options.node_ips, &[]).await?);
     let tables = Arc::new(ServiceTables::beside(Arc::clone(datapath)));
-    metrics::register(options.pin_dir(), Arc::downgrade(&tables));
+    metrics::register(options.pin_dir(), Arc::downgrade(&tables), Vec::new());
     let timing = Arc::<Timing>::default();
     let inspect = InspectService::new(
         &options.name,
@@ -227,6 +234,8 @@ mod tests {
             xdp: Xdp::default(),
             conntrack_max: None,
             conntrack_timeouts: Timeouts::default(),
+            map_sizes: MapSizes::default(),
+            snat_ports: None,
             cgroup: None,
             netns_dir: PathBuf::from("/run/netns"),
             healthz: None,

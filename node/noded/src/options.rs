@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::Taint;
-use skep_bpf::{Timeouts, Xdp};
+use skep_bpf::{MapSizes, Timeouts, Xdp};
 use skep_cri::CgroupDriver;
 use skep_kubelet::{CredentialProviders, EvictionOptions, ResourceOptions, SecurityOptions};
 use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation};
@@ -95,6 +96,10 @@ pub struct Options {
     pub conntrack_max: Option<u32>,
     /// Idle timeouts of tracked connections.
     pub conntrack_timeouts: Timeouts,
+    /// Sizes of new maps.
+    pub map_sizes: MapSizes,
+    /// SNAT source ports; `None` for the default.
+    pub snat_ports: Option<RangeInclusive<u16>>,
     /// Where connections to Services are translated, for pods that do not choose.
     pub service_translation: ServiceTranslation,
     /// Whether pods get netkit interfaces, if the kernel has them.
@@ -168,6 +173,8 @@ impl Default for Options {
             xdp: Xdp::default(),
             conntrack_max: None,
             conntrack_timeouts: Timeouts::default(),
+            map_sizes: MapSizes::default(),
+            snat_ports: None,
             service_translation: ServiceTranslation::default(),
             netkit: false,
             masquerade: true,
@@ -273,6 +280,8 @@ impl Options {
             xdp: self.xdp,
             conntrack_max: self.conntrack_max,
             conntrack_timeouts: self.conntrack_timeouts,
+            map_sizes: self.map_sizes,
+            snat_ports: self.snat_ports.clone(),
             service_translation: self.service_translation,
             netkit: self.netkit,
             masquerade: self.masquerade,

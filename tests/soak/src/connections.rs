@@ -23,12 +23,12 @@ const READ_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A client, and the address through which it reaches a pod.
 pub(crate) struct Route {
-    description: String,
-    netns: Netns,
+    pub(crate) description: String,
+    pub(crate) netns: Netns,
     /// The node whose socket hooks translate the address. Without one, each packet is translated.
-    hooked_by: Option<String>,
-    target: SocketAddr,
-    pod: String,
+    pub(crate) hooked_by: Option<String>,
+    pub(crate) target: SocketAddr,
+    pub(crate) pod: String,
 }
 
 pub(crate) struct Connection<'a> {
@@ -89,7 +89,7 @@ impl Connection<'_> {
         }
     }
 
-    fn request(&mut self, run: &Run) -> Result<()> {
+    pub(crate) fn request(&mut self, run: &Run) -> Result<()> {
         self.stream.write_all(b"GET /name HTTP/1.1\r\nHost: echo\r\n\r\n")?;
         let (began, mut response, mut buffer) = (Instant::now(), String::new(), [0; 512]);
         loop {
@@ -111,6 +111,11 @@ impl Connection<'_> {
 fn connect(route: &Route) -> Result<TcpStream> {
     let connect = || Ok(route.netns.enter(|| TcpStream::connect_timeout(&route.target, CONNECT_TIMEOUT))??);
     let Some(node) = &route.hooked_by else { return connect() };
+    hooked(node, connect)
+}
+
+/// Calls `create`, whose sockets get the hooks of a node.
+pub(crate) fn hooked<T>(node: &str, create: impl FnOnce() -> Result<T>) -> Result<T> {
     // A socket keeps the cgroup in which it was created, so the process visits the node's.
     let own = fs::read_to_string("/proc/self/cgroup")?;
     let own = own.lines().find_map(|line| line.strip_prefix("0::/")).context("this process has no cgroup2")?;
@@ -120,11 +125,11 @@ fn connect(route: &Route) -> Result<TcpStream> {
         fs::write(dir.join("cgroup.procs"), "0").with_context(|| format!("enter {}", dir.display()))
     };
     enter(&format!("skep-{node}/host"))?;
-    let stream = connect();
-    enter(own).and(stream)
+    let created = create();
+    enter(own).and(created)
 }
 
-fn pod_netns(node_dir: &Path, pod: &str) -> Result<Netns> {
+pub(crate) fn pod_netns(node_dir: &Path, pod: &str) -> Result<Netns> {
     let file: Value = serde_json::from_slice(&fs::read(node_dir.join("cni/leases.json"))?)?;
     let lease = file["leases"].as_array().into_iter().flatten().find(|lease| lease["podName"] == pod);
     Ok(Netns::existing(lease.and_then(|lease| lease["netns"].as_str()).with_context(|| format!("no lease of {pod}"))?))

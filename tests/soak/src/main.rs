@@ -4,10 +4,11 @@
 //! Threads: one injects the faults of the control plane and one those of each node ([`faults`]),
 //! one holds each TCP connection ([`connections`]), and the main thread samples resource usage
 //! ([`trend`]). The writers ([`writes`]) and the pod churn ([`workload`]) are tokio tasks. They
-//! share a [`Run`].
+//! share a [`Run`]. With `--aged`, the main thread runs [`aged`] instead.
 
 #![forbid(unsafe_code)]
 
+mod aged;
 mod census;
 mod connections;
 mod daemon;
@@ -64,6 +65,9 @@ struct Args {
     /// After a failure, logs are copied to NAME-SEED in this directory.
     #[arg(long, value_name = "DIR")]
     logs: PathBuf,
+    /// Instead of injecting faults, fill each table and wrap each counter of one node.
+    #[arg(long)]
+    aged: bool,
     /// Stop after this many kills.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
     kills: u32,
@@ -94,17 +98,22 @@ fn start(args: &Args) -> Result<bool> {
     skep_testkit::stop_on_signals()?;
     let seed = args.seed.unwrap_or_else(|| rand::random::<u32>().into());
     let skep = fs::canonicalize(&args.skep).with_context(|| format!("--skep {}", args.skep.display()))?;
-    eprintln!("soak: {} kills with seed {seed}; logs are in {}", args.kills, state_dir(&args.name).display());
+    eprintln!("soak: seed {seed}; logs are in {}", state_dir(&args.name).display());
     let disk_mib = Some(DISK_MIB + u32::try_from(fs::metadata(&skep)?.len() >> 20)?);
     let artifacts = Artifacts { skep, kubectl: args.kubectl.clone(), images: Vec::new() };
     let (hosts, node_args) = (u8::try_from(HOSTS)?, NODE_ARGS.map(str::to_owned).into());
     let options = Options { servers: hosts, nodes: hosts, node_args, disk_mib, ..Options::default() };
-    let fleet = Fleet::start(&args.name, &artifacts, options)?;
+    let fleet = Fleet::start(
+        &args.name,
+        &artifacts,
+        if args.aged { Options { disk_mib, ..aged::options() } } else { options },
+    )?;
     fleet.load_image(&args.image)?;
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let run = Arc::new(Run::new(fleet, &args.name, seed, args.kills, runtime.handle().clone())?);
-    if let Err(error) = soak(&run) {
+    let finished = if args.aged { aged::soak(&run) } else { soak(&run) };
+    if let Err(error) = finished {
         run.violation(Check::Liveness, format!("the run did not finish: {error:#}"));
     }
     let report = Report::of(&run);

@@ -1,5 +1,7 @@
 //! The counters of a run, and its result as a table or as JSON.
 
+use std::collections::BTreeMap;
+
 use anyhow::Result;
 use comfy_table::{Table, presets};
 use serde::Serialize;
@@ -22,6 +24,7 @@ pub(crate) enum Check {
     Growth,
     Daemons,
     Liveness,
+    Ends,
 }
 
 #[derive(Serialize)]
@@ -50,6 +53,11 @@ pub(crate) struct Tally {
     pub(crate) deleted_running_pods: u32,
     pub(crate) created_services: u32,
     pub(crate) counts_compared: usize,
+    /// How often each resource of an aged node was seen at its end.
+    pub(crate) ends: BTreeMap<String, u8>,
+    /// The memory of an aged node.
+    #[serde(skip)]
+    pub(crate) memory: Vec<Trend>,
     pub(crate) violations: Vec<Violation>,
     #[serde(skip)]
     pub(crate) samples: Samples,
@@ -95,7 +103,8 @@ pub(crate) fn progress(run: &Run) -> String {
 impl Report {
     /// Judges the trends, and takes the run's counters.
     pub(crate) fn of(run: &Run) -> Self {
-        let trends = run.tally().samples.trends();
+        let mut trends = run.tally().samples.trends();
+        trends.append(&mut run.tally().memory);
         for trend in trends.iter().filter(|trend| !trend.is_flat()) {
             run.violation(Check::Growth, format!("{} grew from {:.0} to {:.0}", trend.name, trend.early, trend.late));
         }
@@ -117,11 +126,26 @@ impl Report {
             let [early, late, limit] = [trend.early, trend.late, trend.limit].map(|value| format!("{value:.0}"));
             [trend.name.clone(), early, late, limit]
         });
-        let mut parts = vec![
-            self.faults(),
-            table(["CHECK", "RESULT", "EVIDENCE"], self.checks()),
-            table(["MEDIAN", "EARLY", "LATE", "LIMIT"], trends),
-        ];
+        let mut parts = if self.tally.ends.is_empty() {
+            vec![
+                self.faults(),
+                table(["CHECK", "RESULT", "EVIDENCE"], self.checks()),
+                table(["MEDIAN", "EARLY", "LATE", "LIMIT"], trends),
+            ]
+        } else {
+            let Tally { connections, counts_compared, ends, .. } = &self.tally;
+            vec![
+                format!(
+                    "{} s: {connections} idle connections work, {counts_compared} counts compared",
+                    self.duration_s
+                ),
+                table(
+                    ["RESOURCE", "FILLED OR WRAPPED"],
+                    ends.iter().map(|(name, times)| [name.clone(), times.to_string()]),
+                ),
+                table(["MEMORY", "BEFORE", "AFTER", "LIMIT"], trends),
+            ]
+        };
         parts.extend(self.tally.violations.iter().map(|it| format!("{:?}: {}", it.check, it.message)));
         parts.push(if self.passed { "PASSED" } else { "FAILED" }.to_owned());
         Ok(parts.join("\n\n"))

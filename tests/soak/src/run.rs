@@ -133,7 +133,10 @@ impl Run {
                 Err(error) if began.elapsed() > RECOVERY_TIMEOUT => {
                     bail!("timed out after {RECOVERY_TIMEOUT:?} waiting for {what}: {error:#}")
                 }
-                Err(_) => std::thread::sleep(RETRY_INTERVAL),
+                Err(error) => {
+                    self.note(&format!("waiting for {what}: {error:#}"));
+                    std::thread::sleep(RETRY_INTERVAL);
+                }
             }
         }
     }

@@ -109,14 +109,19 @@ pub(crate) fn sample_started(run: &Run, role: Role, pid: i32) {
     sample_process(run, if role == Role::Server { "servers after startup" } else { "nodes after startup" }, pid);
 }
 
+/// The anonymous resident memory of a process.
+pub(crate) fn memory_mib(pid: i32) -> Option<f64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next())?;
+    Some(kib.parse::<f64>().ok()? / 1024.0)
+}
+
 fn sample_process(run: &Run, name: &str, pid: i32) {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let rss_kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next());
-    let Some(rss_kib) = rss_kib.and_then(|kib| kib.parse::<f64>().ok()) else { return };
+    let Some(memory) = memory_mib(pid) else { return };
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok().map(|entries| entries.count() as f64);
     let progress = run.progress();
     let samples = &mut run.tally().samples;
-    samples.add(Unit::Memory, name, progress, Some(rss_kib / 1024.0));
+    samples.add(Unit::Memory, name, progress, Some(memory));
     samples.add(Unit::Descriptors, name, progress, descriptors);
 }
 

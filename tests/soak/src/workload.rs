@@ -31,7 +31,7 @@ pub(crate) fn create_servers(run: &Run) -> Result<()> {
         "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "echo"},
         "spec": {"podSelector": {}, "ingress": [{"ports": [{"port": PORT}]}]},
     })];
-    for (host, node) in run.nodes.iter().enumerate() {
+    for (host, node) in run.nodes.iter().cycle().take(HOSTS).enumerate() {
         let name = server(host);
         objects.push(service(&name, &name));
         objects.push(json!({
@@ -153,9 +153,13 @@ fn service(name: &str, app: &str) -> Value {
     })
 }
 
-fn apply(run: &Run, objects: &[Value]) -> Result<()> {
+pub(crate) fn apply(run: &Run, objects: &[Value]) -> Result<()> {
+    apply_with(run, objects, &[])
+}
+
+pub(crate) fn apply_with(run: &Run, objects: &[Value], flags: &[&str]) -> Result<()> {
     let path = run.fleet().log_path("faults").with_file_name("manifest.json");
     std::fs::write(&path, json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string())?;
     let apply = ["apply", "--validate=false", "-f", path.to_str().context("the path of the manifest")?];
-    run.eventually("kubectl apply", || kubectl(run, &apply)).map(drop)
+    run.eventually("kubectl apply", || kubectl(run, &[&apply, flags].concat())).map(drop)
 }

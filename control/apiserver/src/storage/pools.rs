@@ -31,6 +31,25 @@ pub(crate) struct AllocationPools<'a> {
     pub refused: &'a [Claim],
 }
 
+impl AllocationPools<'_> {
+    /// The fraction in use of the node ports, and of each family's cluster IPs.
+    pub(crate) fn pressure(&self) -> Vec<(&'static str, f64)> {
+        let is_used = |port: &u16| self.is_claimed(&Claim { pool: "nodeports", value: port.to_string() });
+        let ports = self.node_ports().filter(is_used).count() as f64 / self.node_ports().len() as f64;
+        let served = Served::find(&self.cache.registry(), "networking.k8s.io", "v1", "ipaddresses");
+        let addresses = served.map(|served| self.cache.list(&served, "").items).unwrap_or_default();
+        // ServiceCIDRs may overlap.
+        let cidrs = IpNet::aggregate(&self.service_cidrs());
+        let families = [("cluster_ipv4", false), ("cluster_ipv6", true)].into_iter().filter_map(|(name, is_v6)| {
+            let own = cidrs.iter().filter(|cidr| cidr.addr().is_ipv6() == is_v6);
+            let size: f64 = own.map(|cidr| cidr.hosts().size_hint().0 as f64).sum();
+            let used = addresses.iter().filter(|address| address.key.contains(':') == is_v6).count();
+            (size > 0.0).then(|| (name, used as f64 / size))
+        });
+        families.chain([("node_ports", ports)]).collect()
+    }
+}
+
 impl Pools for AllocationPools<'_> {
     fn is_claimed(&self, claim: &Claim) -> bool {
         self.refused.contains(claim) || self.cache.holder(claim).is_some_and(|holder: Bytes| holder != self.owner)

@@ -30,10 +30,6 @@ impl Family {
         self.join("10.42.0.0/16", "fd00:42::/48")
     }
 
-    pub(super) fn service_cidr(self) -> String {
-        self.join("10.96.0.0/16", "fd00:96::/112")
-    }
-
     pub(super) fn has_v4(self) -> bool {
         self != Self::Ipv6
     }
@@ -71,6 +67,14 @@ pub struct Options {
     /// its router has the address that ends in 254. The routers are on the bridge, and have routes
     /// to all hosts but to no pods.
     pub racks: bool,
+    /// The prefix length of the IPv4 range for cluster IPs.
+    pub service_prefix_len: u8,
+}
+
+impl Options {
+    pub(super) fn service_cidr(&self) -> String {
+        self.family.join(format!("10.96.0.0/{}", self.service_prefix_len), "fd00:96::/112")
+    }
 }
 
 impl Default for Options {
@@ -85,6 +89,7 @@ impl Default for Options {
             node_args: Vec::new(),
             disk_mib: None,
             racks: false,
+            service_prefix_len: 16,
         }
     }
 }

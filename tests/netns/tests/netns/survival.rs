@@ -164,6 +164,18 @@ fn rows_are_used_again_before_a_table_grows() {
 }
 
 #[test]
+fn a_pod_is_added_although_the_map_of_names_is_full() {
+    let mut world = World::new(2);
+    world.datapath = None;
+    detach_all(world.pin_dir()).unwrap();
+    let mut options = world.options();
+    options.sizes.by_name = "NAMES=1".parse().unwrap();
+    world.datapath = Some(world.node.enter(|| Datapath::open(&options)).unwrap().unwrap());
+    (0..2).try_for_each(|pod| world.adopt_pod(pod)).unwrap();
+    assert_eq!(size_of(&world, "NAMES"), 3);
+}
+
+#[test]
 fn tables_grow_under_load_and_fail_no_connection() {
     let mut world = small(2, 4, 4);
     world.datapath().apply_services(&[web(&world, 0..2)]).unwrap();

@@ -4,7 +4,7 @@ use http::{Response, StatusCode};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use skep_registry::Resource;
 use skep_store::Statistics;
-use skep_telemetry::{CONTENT_TYPE, Component, Sample, labels, write_metric};
+use skep_telemetry::{CONTENT_TYPE, Component, Sample, labels, write_metric, write_pressure};
 
 use crate::cache::{self, Cache};
 use crate::discovery::version;
@@ -19,6 +19,7 @@ pub(super) async fn exposition(storage: &Storage, component: Component) -> Respo
     if component == Component::ApiServer {
         objects(&mut text, &storage.cache);
         api_services(&mut text, &storage.cache);
+        write_pressure(&mut text, storage.pools(&[], &[]).pressure());
         if let Some(statistics) = storage.store.statistics() {
             store(&mut text, &statistics);
         }

@@ -1,0 +1,112 @@
+//! One round: pods, Services and policies fill the node's tables and ranges, and are deleted.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
+use skep_bpf::Wrapping;
+
+use super::{Node, objects};
+use crate::workload::{apply, kubectl};
+
+const NODE_PORTS: u16 = 2_768;
+const CLUSTER_IPS: u16 = 30;
+const PORTS_PER_SERVICE: u16 = 200;
+
+impl Node<'_> {
+    pub(super) fn round(&self, round: u8) -> Result<()> {
+        let counters = [Wrapping::PolicyGeneration, Wrapping::Writes, Wrapping::RowSerials].map(|it| self.age(it));
+        apply(self.run, &objects::for_traffic())?;
+        let pods = ["pod-1", "pod-2", "pod-3"].map(|name| objects::pod(name, self.name));
+        self.fills(&["pod_ipv4", "ENDPOINTS", "POD_NETNS"], || apply(self.run, &pods))?;
+        self.wait_for_pods()?;
+        self.fill_stats()?;
+        self.fill_caches(round)?;
+        self.fill_connections()?;
+        self.fill_dns(round)?;
+        self.reuse_pod_address(round)?;
+        self.fills(&["EGRESS"], || apply(self.run, &[objects::egress_address()]))?;
+        self.delete("egressaddresses")?;
+        self.fills(&["ANNOUNCED"], || apply(self.run, &objects::announced()))?;
+        self.fill_from_host("NODE_ADDRS", |verb, n| format!("address {verb} 192.0.2.{n}/32 dev eth0"))?;
+        self.fill_from_host("ROUTE_MTU", |verb, n| format!("route {verb} 2001:db8:{n}::/48 dev eth0 mtu 1300"))?;
+        self.fill_from_host("LINKS", |verb, n| format!("tuntap {verb} tun{n} mode tun"))?;
+        counters.into_iter().try_for_each(|counter| self.wraps(&counter?))?;
+        self.check_isolation()?;
+        let ids = self.kernel()?.services()?.iter().map(|row| row.id).collect();
+        self.delete("pods,services,networkpolicies,clusternetworkpolicies,l2announcements")?;
+        self.reuse_rows(&ids)?;
+        self.fill_service_ranges()?;
+        self.delete("services,endpointslices")
+    }
+
+    fn wait_for_pods(&self) -> Result<()> {
+        let wait = ["wait", "--for=condition=Ready", "pods", "--namespace=churn", "--all", "--timeout=20s"];
+        self.run.eventually("the pods", || kubectl(self.run, &wait)).map(drop)
+    }
+
+    /// A pod finds no address, and then gets the address and the id of a deleted one.
+    fn reuse_pod_address(&self, round: u8) -> Result<()> {
+        let (name, former) = (format!("late-{round}"), self.endpoint("pod-3")?);
+        apply(self.run, &[objects::pod(&name, self.name)])?;
+        self.run.eventually("an Event about the full pod CIDR", || {
+            let events = kubectl(self.run, &["events", "--namespace=churn", &format!("--for=pod/{name}")])?;
+            ensure!(events.contains("no address for the pod"), "{events}");
+            Ok(())
+        })?;
+        kubectl(self.run, &["delete", "pod", "--namespace=churn", "pod-3"])?;
+        self.wait_for_pods()?;
+        self.observe("endpoint ids", || {
+            self.endpoint(&name).map(|it| (it.id, it.address) == (former.id, former.address))
+        })
+    }
+
+    /// Fills a map with `ip` commands on the node, and undoes them.
+    fn fill_from_host(&self, map: &str, command: fn(&str, u32) -> String) -> Result<()> {
+        let (host, size) = (self.host(), self.size(map)?);
+        let all = |verb| (1..size + 2).try_for_each(|n| host.ip(&command(verb, n).split(' ').collect::<Vec<_>>()));
+        let mut once = Some("add");
+        self.fills(&[map], || once.take().map_or(Ok(()), all))?;
+        all("delete")
+    }
+
+    /// Gives a new Service one of the `former` ids, and changes its backends until they have been
+    /// written to more rows than `BACKENDS` and `MAGLEV` have.
+    fn reuse_rows(&self, former: &BTreeSet<u32>) -> Result<()> {
+        let sizes = || anyhow::Ok([self.size("BACKENDS")?, self.size("MAGLEV")?]);
+        let (before, mut written, mut host) = (sizes()?, [0, 0], 0);
+        let rows = || anyhow::Ok(self.kernel()?.services()?.into_iter().filter(|row| row.name.contains("/rows")));
+        apply(self.run, &[objects::balanced(objects::service("rows", "NodePort", "TCP", 1..33), "maglev")])?;
+        self.observe("service ids", || Ok(rows()?.any(|row| former.contains(&row.id))))?;
+        self.observe("backend rows", || {
+            host += 1;
+            apply(self.run, &[objects::slice("rows", 1..33, host..host + 2)])?;
+            let newest = std::net::IpAddr::from([198, 19, 0, host + 1]);
+            let has_newest = || rows()?.flat_map(|row| row.backends).find(|it| it.address == newest).context("absent");
+            self.run.eventually("the new backend", has_newest)?;
+            let lists = rows()?.filter(|row| row.maglev_slots > 0);
+            written = lists.fold(written, |[rows, table], row| [rows + row.active, table + row.maglev_slots / 4]);
+            Ok(written[0] > before[0] && written[1] > before[1] && sizes()? == before)
+        })
+    }
+
+    /// Takes all node ports, and then all cluster IPs. One more Service must be refused.
+    fn fill_service_ranges(&self) -> Result<()> {
+        for (range, size, kind, each) in
+            [("node_ports", NODE_PORTS, "NodePort", PORTS_PER_SERVICE), ("cluster_ipv4", CLUSTER_IPS, "ClusterIP", 1)]
+        {
+            let (free, lower) = (((1.0 - self.pressure(range)?) * f64::from(size)).round() as u16, kind.to_lowercase());
+            let service = |at: u16| {
+                let mut service = objects::service(&format!("{lower}-{at}"), kind, "TCP", 1..each.min(free - at) + 1);
+                // Nodes ignore the Service, so that their maps do not grow.
+                service["metadata"]["labels"]["service.kubernetes.io/service-proxy-name"] = json!("other");
+                service
+            };
+            let services: Vec<_> = (0..free).step_by(each.into()).map(service).collect();
+            self.fills(&[range], || apply(self.run, &services))?;
+            let answer = format!("{:?}", kubectl(self.run, &["create", "service", &lower, "extra", "--tcp=1"]));
+            ensure!(answer.contains("is full"), "a Service beyond the last of {range}: {answer}");
+        }
+        Ok(())
+    }
+}
