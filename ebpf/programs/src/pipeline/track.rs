@@ -165,6 +165,9 @@ pub fn has_rival(cx: &mut Context, evicts_closed: bool, evicts_tentative: bool) 
 /// Chooses and reserves a source port (ADR 222).
 #[global]
 fn allocate_port(skb: Skb, cx: &mut Context) -> Added {
+    if cx.conn.is(CtKind::PLAIN) {
+        return reserve(&cx.new.original, &cx.conn);
+    }
     if config().is_none_or(|config| config.nat_port_min > config.nat_port_max) || cx.conn.entry.to.src.is_none() {
         return Added::Taken;
     }

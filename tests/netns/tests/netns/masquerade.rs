@@ -7,8 +7,8 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use skep_abi::Metric;
 use skep_netmodel::RoutingMode::{Native, Vxlan};
 use skep_netns::{
-    Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, call, call_from, call_often, datagrams, forget_flows, moved,
-    there_and_back,
+    Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, call, call_from, call_often, datagrams, datagrams_at,
+    forget_flows, moved, there_and_back,
 };
 use skep_testkit::Netns;
 use socket2::{Domain, Socket};
@@ -161,6 +161,13 @@ fn whoever_reaches_a_pod_by_its_address_is_answered_from_there() {
         let (name, _, mut stream) = call(&cluster.outside, address).unwrap();
         assert_eq!(name, pod.name);
         assert_eq!(ask(&datagrams(&cluster.outside, 0, address)).unwrap().0, pod.name);
+        // The pod has a masqueraded flow between the same ports.
+        let client = datagrams_at(&cluster.outside, 5_000, (address, 6_000).into());
+        let (server, outside) =
+            (pod.netns.enter(|| UdpSocket::bind((address, 6_000))).unwrap().unwrap(), client.local_addr().unwrap());
+        server.set_read_timeout(client.read_timeout().unwrap()).unwrap();
+        server.send_to(b"first", outside).and_then(|_| client.send(b"?")).unwrap();
+        server.send_to(b"!", server.recv_from(&mut [0]).unwrap().1).and_then(|_| client.recv(&mut [0])).unwrap();
         forget_flows(cluster.nodes[0].pin_dir()).unwrap();
         stream.write_all(b"ping").unwrap();
         stream.read_exact(&mut [0; 4]).unwrap();

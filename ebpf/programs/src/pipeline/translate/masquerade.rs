@@ -163,13 +163,21 @@ pub fn spare_inbound(skb: Skb, cx: &mut Context) -> Step {
     if !is_new || !cx.is_on(CONFIG_MASQUERADE | CONFIG_EGRESS) || remote_flags(&cx.ip.src) != 0 {
         return Ok(());
     }
+    // The pod may have a masqueraded flow with the same ports.
+    if !vacate_tuple(skb, cx) && cx.rival.is(CtKind::MASQUERADE) && cx.flow.opens {
+        add_unmasqueraded(skb, cx, CtKind::REMAPPED.0)?;
+        return rewrite_packet(skb, cx);
+    }
     // The replies of other protocols can be told from requests.
     let is_needed = cx.ip.proto == PROTO_UDP || cx.flow.is_generic();
     // Policies track the flows that they allow. A datagram may also be a reply through a gateway.
     if cx.is_enforced() || (is_needed && find_egress(&cx.ip.dst, &mut cx.egress) && !cx.egress.via.is_none()) {
         return Ok(());
     }
-    drop_if(add_plain(skb, cx) == Err(Metric::DropTableFull.into()) && is_needed, Metric::DropTableFull)
+    drop_if(
+        add_unmasqueraded(skb, cx, CtKind::PLAIN.0) == Err(Metric::DropTableFull.into()) && is_needed,
+        Metric::DropTableFull,
+    )
 }
 
 /// Tracks a flow of the host whose socket the programs cannot find, so that no pod gets its tuple.
@@ -178,26 +186,27 @@ pub fn spare_inbound(skb: Skb, cx: &mut Context) -> Step {
 pub fn spare_host(skb: Skb, cx: &mut Context) {
     if cx.is_on(CONFIG_MASQUERADE) && cx.conn.is(CtKind::NONE) && vacate_tuple(skb, cx) {
         // Without an entry, the next packet tries again.
-        let _ = add_plain(skb, cx);
+        let _ = add_unmasqueraded(skb, cx, CtKind::PLAIN.0);
     }
 }
 
+/// Whether no connection has the replies to the packet. Otherwise it is in `cx.rival`.
 #[global]
 fn vacate_tuple(skb: Skb, cx: &mut Context) -> bool {
+    cx.now = now();
     cx.conn.entry.to.set(&cx.flow.tuple);
-    if track::has_rival(cx, false, false) && cx.flow.is_generic() && skb.is_from_host() {
+    if track::has_rival(cx, false, false) && cx.flow.is_generic() && !cx.is_inbound() && skb.is_from_host() {
         cx.rival.release();
     }
     cx.rival.is(CtKind::NONE)
 }
 
 #[global]
-fn add_plain(skb: Skb, cx: &mut Context) -> Step {
-    cx.now = now();
-    track::prepare(skb, cx, CtKind::PLAIN.0, false);
+fn add_unmasqueraded(skb: Skb, cx: &mut Context, kind: u8) -> Step {
+    track::prepare(skb, cx, kind, false);
     // Packets with forged addresses must not leave entries that cannot be evicted.
     if cx.is_inbound() && cx.flow.is_generic() {
         cx.new.status.state = CtState::UNREPLIED;
     }
-    track::add_as_is(cx)
+    track::add(skb, cx)
 }
