@@ -58,7 +58,7 @@ pub(super) fn stats(stats: &v1::ConnectionStats) -> Text {
     let counts = table(&["KIND", "PROTOCOL", "STATE", "FLOWS"], stats.counts.iter().map(row)).render(false);
     let _ = writeln!(out, "{counts}\n");
     let row =
-        |one: &v1::ConnectionPorts| vec![one.destination.clone(), one.ports.to_string(), stats.ports_max.to_string()];
+        |one: &v1::ConnectionPorts| vec![one.destination.clone(), one.ports.to_string(), one.ports_max.to_string()];
     let fullest = table(&["DESTINATION", "PORTS", "MAX"], stats.fullest.iter().map(row)).render(false);
     let _ = writeln!(out, "{fullest}");
     Text::Plain(out)
@@ -121,8 +121,11 @@ a/web:http  netns 7  [fd00::5]:80       30"
         let stats = stats(&v1::ConnectionStats {
             entries: 2,
             entries_max: 10,
-            ports_max: 20_000,
-            fullest: vec![v1::ConnectionPorts { destination: "192.0.2.7:443/TCP".to_owned(), ports: 19_999 }],
+            fullest: vec![v1::ConnectionPorts {
+                destination: "192.0.2.7:443/TCP".to_owned(),
+                ports: 19_999,
+                ports_max: 20_000,
+            }],
             ..v1::ConnectionStats::default()
         });
         let text = stats.render(false);

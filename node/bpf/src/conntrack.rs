@@ -14,7 +14,7 @@ use skep_abi::{
     Be16, CONNTRACK, CT_ALLOWED, CT_COUNTS, CT_DENIED, CT_ENDED, CT_REPLY, CT_SWEEP_ROWS, CT_TICK_BITS, CtCounts,
     CtEntry, CtRow, CtState, CtStatus, CtSweep, Ip, NAME_SERVICE, PROTO_TCP, Tuple, ZONE_NODE,
 };
-use skep_logic::{ETH_LEN, ticks_left};
+use skep_logic::{ETH_LEN, snat_range, ticks_left};
 
 use crate::clock::{now_ns, ticks};
 use crate::error::Context as _;
@@ -53,6 +53,26 @@ pub struct ConnectionCounts {
     pub used: u32,
     /// All rows.
     pub rows: u32,
+}
+
+/// The unprivileged SNAT ports towards one destination.
+#[derive(Clone, Copy, Debug)]
+pub struct SnatPorts {
+    /// The destination, after translation.
+    pub destination: SocketAddr,
+    /// IANA protocol number.
+    pub proto: u8,
+    /// Ports in use.
+    pub used: u32,
+    /// Ports in the range.
+    pub max: u32,
+}
+
+impl SnatPorts {
+    /// The fraction in use.
+    pub fn pressure(&self) -> f64 {
+        f64::from(self.used) / f64::from(self.max)
+    }
 }
 
 impl ConnectionRow {
@@ -116,19 +136,28 @@ impl Inspector {
         Ok(ConnectionCounts { open, used, rows: self.config()?.ct_rows })
     }
 
-    /// The fraction of the SNAT ports in use, towards the destination that has the most.
+    /// The SNAT ports in use towards each destination, the fullest first.
     ///
     /// # Errors
     /// A map cannot be read.
-    pub fn snat_pressure(&self) -> Result<f64, Error> {
-        let config = self.config()?;
-        let (ports, mut used) = (config.nat_port_min..=config.nat_port_max, HashMap::<Tuple, u32>::new());
-        self.visit_connections(|row, CtEntry { to, .. }, _| {
-            if to.src != row.original.src && ports.contains(&to.src_port.get()) {
-                *used.entry(Tuple { src_port: Be16::new(0), ..*to }).or_default() += 1;
+    pub fn snat_ports(&self) -> Result<Vec<SnatPorts>, Error> {
+        let (config, mut used) = (self.config()?, HashMap::<_, u32>::new());
+        self.visit_connections(|row, CtEntry { to, kind, .. }, _| {
+            let (first, last) = snat_range(&config, *kind);
+            // A flow that keeps its client's address shares no ports with others.
+            if to.src != row.original.src && (first..=last).contains(&to.src_port.get()) {
+                *used.entry((Tuple { src_port: Be16::new(0), ..*to }, u32::from(last - first) + 1)).or_default() += 1;
             }
         })?;
-        Ok(f64::from(used.into_values().max().unwrap_or(0)) / ports.len() as f64)
+        let row = |((to, max), used): ((Tuple, _), _)| SnatPorts {
+            destination: SocketAddr::new(to.dst.into(), to.dst_port.get()),
+            proto: to.proto,
+            used,
+            max,
+        };
+        let mut all: Vec<_> = used.into_iter().map(row).collect();
+        all.sort_by(|a, b| b.pressure().total_cmp(&a.pressure()).then(a.destination.cmp(&b.destination)));
+        Ok(all)
     }
 
     /// Deletes connections, and returns how many still existed. It needs no daemon.

@@ -63,7 +63,7 @@ pub use age::{HasWrapped, Wrapping};
 pub use announce::{Gateway, Memberships};
 pub use balance::{Drift, Location, Open, OpenConnections, Suspects};
 pub use capture::{CapturedPacket, PacketCapture};
-pub use conntrack::{ConnectionCounts, ConnectionRow};
+pub use conntrack::{ConnectionCounts, ConnectionRow, SnatPorts};
 pub use datapath::{Applied, Datapath};
 pub use debug::DebugLines;
 pub use domains::{DomainRecorder, ResolvedRow};

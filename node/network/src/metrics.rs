@@ -42,7 +42,8 @@ fn write_allocators(text: &mut String, inspector: &Inspector, pod_cidrs: &[IpNet
         let used = pods.iter().filter(|pod| range.contains(&pod.address)).count();
         (if range.addr().is_ipv4() { "pod_ipv4" } else { "pod_ipv6" }, used as f64 / range.hosts().size_hint().0 as f64)
     });
-    write_pressure(text, pod_ips.chain([("snat_ports", inspector.snat_pressure()?)]));
+    let snat_ports = inspector.snat_ports()?.first().map_or(0.0, skep_bpf::SnatPorts::pressure);
+    write_pressure(text, pod_ips.chain([("snat_ports", snat_ports)]));
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use serde::Serialize;
 use skep_abi::{
     CONFIG_DEBUG, CONFIG_FOREIGN, CONFIG_MASQUERADE, Ip, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
 };
-use skep_bpf::{AffinityRow, ConnectionRow, Error, Inspector, NeighbourRow};
+use skep_bpf::{AffinityRow, ConnectionRow, Error, Inspector, NeighbourRow, SnatPorts};
 use skep_tables::{MapEntry, ServiceRow};
 
 use crate::read::{link_name, mac, program_rows};
@@ -135,26 +135,21 @@ fn connection(row: ConnectionRow) -> v1::Connection {
 
 fn connection_stats(kernel: &Inspector) -> Result<v1::ConnectionStats, Error> {
     let config = kernel.config()?;
-    let (mut counts, mut ports) = (BTreeMap::<_, u32>::new(), BTreeMap::<_, u32>::new());
+    let mut counts = BTreeMap::<_, u32>::new();
     for row in kernel.connections()?.into_iter().map(connection) {
-        // A flow that keeps its client's address shares no ports with others.
-        if row.new_source != row.source {
-            let to =
-                SocketAddr::new(row.new_destination.parse().unwrap_or([0; 4].into()), row.new_destination_port as u16);
-            *ports.entry(format!("{to}/{}", row.protocol)).or_default() += 1;
-        }
         *counts.entry((row.kind, row.protocol, row.state)).or_default() += 1;
     }
     let count = |((kind, protocol, state), flows)| v1::ConnectionCount { kind, protocol, state, flows };
-    let mut fullest: Vec<v1::ConnectionPorts> =
-        ports.into_iter().map(|(destination, ports)| v1::ConnectionPorts { destination, ports }).collect();
-    fullest.sort_by_key(|one| std::cmp::Reverse(one.ports));
-    fullest.truncate(FULLEST);
+    let ports = |one: &SnatPorts| v1::ConnectionPorts {
+        destination: format!("{}/{}", one.destination, protocol(one.proto)),
+        ports: one.used,
+        ports_max: one.max,
+    };
+    let fullest = kernel.snat_ports()?.iter().take(FULLEST).map(ports).collect();
     Ok(v1::ConnectionStats {
         entries: counts.values().sum(),
         entries_max: config.ct_rows,
         counts: counts.into_iter().map(count).collect(),
-        ports_max: u32::from(config.nat_port_max.saturating_sub(config.nat_port_min)) + 1,
         fullest,
     })
 }

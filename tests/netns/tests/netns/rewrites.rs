@@ -49,7 +49,7 @@ fn no_program_acts_on_a_torn_or_reused_value() {
         stress(node, &ENDPOINTS, &[1, 2].map(to_pod));
         stress(node, &IDENTITIES, &[to_pod(3)]);
         stress(node, &NODE_ADDRS, &[arriving]);
-        stress(node, &LINKS, &[leaving(0)]);
+        stress(node, &LINKS, &[Crafted::from_pod(&node.pods[0], 40_000, (OUTSIDE, 53), "")]);
         stress(node, &EGRESS, &[1, 2].map(leaving));
     };
     node.netns.enter(all).unwrap();
@@ -58,8 +58,10 @@ fn no_program_acts_on_a_torn_or_reused_value() {
 fn stress(node: &Member, map: &MapSpec, packets: &[Crafted]) {
     let (kernel, before) = (node.datapath().inspect(), node.counter(Metric::MapReread));
     let expected: Vec<_> = packets.iter().map(|packet| (packet, packet.run(&kernel).unwrap())).collect();
+    // Nothing runs beside a program on a single CPU.
+    let count = if std::thread::available_parallelism().unwrap().get() > 1 { PACKETS_MAX } else { 100 };
     let send = || {
-        for (number, (packet, result)) in expected.iter().cycle().take(PACKETS_MAX).enumerate() {
+        for (number, (packet, result)) in expected.iter().cycle().take(count).enumerate() {
             assert_eq!(packet.run(&kernel).as_ref(), Some(result), "packet {number} while {} is rewritten", map.name);
             if number % 1_000 == 0 && node.counter(Metric::MapReread) >= before + REREADS {
                 return println!("{}: {REREADS} values were read again within {number} packets", map.name);

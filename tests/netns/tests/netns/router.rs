@@ -62,7 +62,9 @@ fn probe(from: &Netns, to: SocketAddr, hops: i32) -> Result<String, ErrorKind> {
         setsockopt(&socket, sockopt::Ipv6Ttl, &hops).and(setsockopt(&socket, sockopt::Ipv6RecvErr, &true))
     };
     set.unwrap();
-    ask(&socket).map(|(name, _)| name).map_err(|error| error.kind())
+    let answer = || ask(&socket).map(|(name, _)| name).map_err(|error| error.kind());
+    // Linux limits the rate of errors about routes, whatever `icmp_ratelimit` is.
+    answer().or_else(|error| if error == ErrorKind::WouldBlock { answer() } else { Err(error) })
 }
 
 #[test]

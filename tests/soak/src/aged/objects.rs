@@ -27,12 +27,16 @@ pub(super) fn large(scale: u8) -> Vec<Value> {
     let pods = json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "churn"}}});
     let mut policy = policy(&[json!({"from": blocks.chain([pods]).collect::<Vec<_>>()})]);
     policy["metadata"]["namespace"] = json!("default");
-    let nodes = (0..scale / 4).map(|n| {
+    nodes(0..scale / 4).chain([pool(), slice("large", ports, 1..3), large, policy]).collect()
+}
+
+/// Nodes that have no daemon.
+pub(super) fn nodes(numbers: Range<u8>) -> impl Iterator<Item = Value> {
+    numbers.map(|n| {
         let mut node = object("v1", "Node", &format!("remote-{n}"), json!({"podCIDR": format!("10.42.1{n:02}.0/29")}));
         node["status"] = json!({"addresses": [{"type": "InternalIP", "address": format!("198.18.0.1{n:02}")}]});
         node
-    });
-    nodes.chain([pool(), slice("large", ports, 1..3), large, policy]).collect()
+    })
 }
 
 /// Pods on nodes that have no daemon.
@@ -66,9 +70,9 @@ pub(super) fn for_traffic() -> Vec<Value> {
     all
 }
 
-/// Three load balancers whose addresses the node announces.
+/// Load balancers whose addresses the node announces, one more than their pool has.
 pub(super) fn announced() -> Vec<Value> {
-    let services = (0..3).map(|n| {
+    let services = (0..5).map(|n| {
         let mut service = service(&format!("announced-{n}"), "LoadBalancer", "TCP", 1..2);
         service["spec"]["selector"] = json!({"app": "churn"});
         service
@@ -107,7 +111,7 @@ pub(super) fn slice(service: &str, ports: Range<u16>, hosts: Range<u8>) -> Value
 }
 
 fn pool() -> Value {
-    object("skep.io/v1alpha1", "LoadBalancerIPPool", "pool", json!({"addresses": ["198.18.0.16/28"]}))
+    object("skep.io/v1alpha1", "LoadBalancerIPPool", "pool", json!({"addresses": ["198.18.0.16-198.18.0.19"]}))
 }
 
 fn policy(rules: &[Value]) -> Value {

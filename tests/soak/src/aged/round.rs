@@ -24,13 +24,19 @@ impl Node<'_> {
         self.fill_caches(round)?;
         self.fill_connections()?;
         self.fill_dns(round)?;
+        self.fill_buffers()?;
+        self.reuse_node_id(round)?;
         self.reuse_pod_address(round)?;
         self.fills(&["EGRESS"], || apply(self.run, &[objects::egress_address()]))?;
         self.delete("egressaddresses")?;
         self.fills(&["ANNOUNCED"], || apply(self.run, &objects::announced()))?;
+        self.observe("load balancer addresses", || {
+            let listed = kubectl(self.run, &["get", "services", "--namespace=churn"])?;
+            Ok(["198.18.0.1", "<pending>"].map(|text| listed.matches(text).count()) == [4, 1])
+        })?;
         self.fill_from_host("NODE_ADDRS", |verb, n| format!("address {verb} 192.0.2.{n}/32 dev eth0"))?;
         self.fill_from_host("ROUTE_MTU", |verb, n| format!("route {verb} 2001:db8:{n}::/48 dev eth0 mtu 1300"))?;
-        self.fill_from_host("LINKS", |verb, n| format!("tuntap {verb} tun{n} mode tun"))?;
+        self.fill_from_host("LINKS", |verb, n| format!("link {verb} extra{n} up type bridge"))?;
         counters.into_iter().try_for_each(|counter| self.wraps(&counter?))?;
         self.check_isolation()?;
         let ids = self.kernel()?.services()?.iter().map(|row| row.id).collect();
@@ -59,6 +65,14 @@ impl Node<'_> {
         self.observe("endpoint ids", || {
             self.endpoint(&name).map(|it| (it.id, it.address) == (former.id, former.address))
         })
+    }
+
+    /// A new node gets the second id, which others have had.
+    fn reuse_node_id(&self, round: u8) -> Result<()> {
+        apply(self.run, &objects::nodes(90 + round..91 + round).collect::<Vec<_>>())?;
+        let key = [skep_abi::NAME_NODE, 2].map(u32::to_ne_bytes).concat();
+        self.observe("node ids", || Ok(self.kernel()?.keys("NAMES")?.contains(&key)))?;
+        self.delete("nodes")
     }
 
     /// Fills a map with `ip` commands on the node, and undoes them.

@@ -1,11 +1,12 @@
 //! The traffic that fills the maps which programs and the DNS server write.
 
+use std::collections::BTreeSet;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::ops::Range;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use skep_bpf::Wrapping;
 use skep_testkit::Netns;
 
@@ -19,6 +20,8 @@ use crate::workload::PORT;
 const FLOWS: u8 = 100;
 /// The size of the DNS server's cache of external names.
 const DNS_CACHE_LEN: u32 = 10_000;
+/// The same for its answers about the cluster.
+const ANSWER_CACHE_LEN: u32 = 4_096;
 const DNS: &str = "10.96.0.10:53";
 
 impl Node<'_> {
@@ -94,7 +97,39 @@ impl Node<'_> {
             ensure!(!misses_repeats(new_names(200))?, "the DNS cache loses answers although it has room");
             resolve(&socket, "unknown", new_names(DNS_CACHE_LEN))?;
         }
-        self.observe("DNS cache", || misses_repeats(new_names(200)))
+        self.observe("DNS cache", || misses_repeats(new_names(200)))?;
+        // Each spelling is cached on its own, and these are a quarter more than fit.
+        let spelling = |number: u32| {
+            let letter = |(at, letter): (usize, char)| {
+                if u64::from(number) >> at & 1 == 0 { letter } else { letter.to_ascii_uppercase() }
+            };
+            "\x0akubernetes\x07default\x03svc\x07cluster\x05local".char_indices().map(letter).collect::<String>()
+        };
+        let names: BTreeSet<String> = (0..5 * ANSWER_CACHE_LEN).map(spelling).collect();
+        self.observe("DNS answer cache", || names.iter().try_for_each(|name| query(&socket, name)).map(|()| true))
+    }
+
+    /// Overflows the buffer of a capture, and the table of fragments that wait for their first.
+    pub(super) fn fill_buffers(&self) -> Result<()> {
+        let (kernel, host, target) = (self.kernel()?, self.host(), SocketAddr::new(OUTSIDE.into(), 9));
+        let capture = kernel.capture(1_500, None)?;
+        self.observe("PACKETS", || {
+            capture.renew(&[target])?;
+            send(&host, Ipv4Addr::UNSPECIFIED, std::iter::repeat_n(target, 1_000), 1_400).map(|()| capture.lost() > 0)
+        })?;
+        let IpAddr::V4(own) = self.address else { bail!("the node has no IPv4 address") };
+        let holds = |ids: &[u16]| {
+            let (ifindex, before) = (nix::net::if_::if_nametoindex("eth0")?, self.drops("fragment")?);
+            for [high, low] in ids.iter().map(|id| id.to_be_bytes()) {
+                let header = [8, 0, 0x45, 0, 0, 28, high, low, 0, 1, 64, 17, 0, 0];
+                let mut frame = [&[0; 12][..], &header, &OUTSIDE.octets(), &own.octets(), &[0; 8]].concat();
+                kernel.test_run(&format!("host_ingress_{ifindex}"), &mut frame, ifindex)?;
+            }
+            anyhow::Ok(self.drops("fragment")? == before)
+        };
+        // A datagram with 64 fragments gets room for another one only by eviction.
+        let others: Vec<u16> = (1..4_000).collect();
+        self.observe("held fragments", || host.enter(|| Ok(!holds(&[0; 200])? && holds(&others)? && holds(&[0])?))?)
     }
 }
 
@@ -110,13 +145,15 @@ fn send(netns: &Netns, from: Ipv4Addr, targets: impl IntoIterator<Item = SocketA
 }
 
 /// Resolves `NUMBER.DOMAIN.test` for each number. The domain has seven letters.
-fn resolve(socket: &UdpSocket, domain: &str, numbers: Range<u32>) -> Result<()> {
+fn resolve(socket: &UdpSocket, domain: &str, mut numbers: Range<u32>) -> Result<()> {
+    numbers.try_for_each(|number| query(socket, &format!("\x08{number:08x}\x07{domain}\x04test")))
+}
+
+/// Expects one address for a name in wire format.
+fn query(socket: &UdpSocket, name: &str) -> Result<()> {
     let mut answer = [0; 512];
-    for number in numbers {
-        let query = format!("id\x01\0\0\x01\0\0\0\0\0\0\x08{number:08x}\x07{domain}\x04test\0\0\x01\0\x01");
-        socket.send_to(query.as_bytes(), DNS)?;
-        socket.recv(&mut answer).context("wait for a DNS answer")?;
-        ensure!(answer[6..8] == [0, 1], "no address for {number:08x}.{domain}.test");
-    }
+    socket.send_to(format!("id\x01\0\0\x01\0\0\0\0\0\0{name}\0\0\x01\0\x01").as_bytes(), DNS)?;
+    socket.recv(&mut answer).context("wait for a DNS answer")?;
+    ensure!(answer[6..8] == [0, 1], "no address for {name:?}");
     Ok(())
 }
