@@ -3,6 +3,7 @@
 mod clients;
 mod node;
 mod programs;
+mod services;
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -18,8 +19,6 @@ const COREDNS: &str = "1.8.4";
 const GO: &str = "1.26.3";
 /// The newest Kubernetes that conda-forge has.
 const KUBERNETES: &str = "1.34.3";
-/// The CNI plugins, of which `portmap` serves host ports beside kube-proxy.
-const CNI_PLUGINS: &str = "1.3.0";
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Peer {
@@ -44,8 +43,9 @@ pub(crate) enum Peer {
     /// their backends.
     Programs,
     /// Record what clients and backends see behind kube-proxy, and compare what they see on Skep
-    /// with it. Needs root, micromamba, nftables and iptables.
-    Services,
+    /// with it: for single connections, and in random histories of traffic and changes. Needs root,
+    /// micromamba, nftables and iptables.
+    Services(services::Args),
 }
 
 pub(crate) fn run(peer: &Peer) -> Result<()> {
@@ -55,7 +55,7 @@ pub(crate) fn run(peer: &Peer) -> Result<()> {
         Peer::Clients(args) => clients::run(args),
         Peer::Node => node::run(&install("kubernetes-node", KUBERNETES, "bin/kubelet")?),
         Peer::Programs => programs::run(),
-        Peer::Services => services(),
+        Peer::Services(args) => services::run(args),
     }
 }
 
@@ -73,14 +73,6 @@ fn dns() -> Result<()> {
     build::prepare()?;
     let test = ["test", "--locked", "--package", "skep-dns", "--lib", "resolver::coredns"];
     shell::run(shell::cargo().args(test).env("SKEP_COREDNS", coredns).env("SKEP_GO", go))
-}
-
-fn services() -> Result<()> {
-    let kube_proxy = install("kubernetes-node", KUBERNETES, "bin/kube-proxy")?;
-    let portmap = install("cni-plugins", CNI_PLUGINS, "lib/cni/portmap")?;
-    build::prepare()?;
-    let test = ["test", "--locked", "--package", "skep-netns", "--test", "netns", "kube_proxy::"];
-    shell::run(shell::cargo().args(test).env("SKEP_KUBE_PROXY", kube_proxy).env("SKEP_PORTMAP", portmap))
 }
 
 /// Installs a package of conda-forge, unless it is cached. Returns the path of one of its binaries.

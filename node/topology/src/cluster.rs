@@ -84,6 +84,7 @@ pub struct Member {
     /// The interfaces at the start.
     links: Vec<Uplink>,
     options: Options,
+    cni: skep_cni::Options,
     pins: Pins,
     cgroup: Cgroup,
 }
@@ -138,6 +139,19 @@ impl Endpoints for Shared {
 
     fn interface_removed(&self, attachment: &Attachment) -> Result<()> {
         Ok(self.get().detach_pod_link(attachment.host_ifindex)?)
+    }
+}
+
+/// The endpoints of a node without a datapath.
+struct NoEndpoints;
+
+impl Endpoints for NoEndpoints {
+    fn attached(&self, _: &Attachment) -> Result<()> {
+        Ok(())
+    }
+
+    fn detached(&self, _: &Attachment) -> Result<()> {
+        Ok(())
     }
 }
 
@@ -224,6 +238,27 @@ impl Cluster {
         Ok(())
     }
 
+    /// Deletes a pod, and creates one with the same name and addresses, without annotations.
+    ///
+    /// # Errors
+    /// The CNI side returns an error.
+    pub fn replace_pod(&mut self, node: usize, pod: usize) -> Result<()> {
+        let (node, runtime) = (&mut self.nodes[node], &self._runtime);
+        let is_running = node.datapath.datapath.lock().unwrap_or_else(PoisonError::into_inner).is_some();
+        let endpoints: Arc<dyn Endpoints> =
+            if is_running { Arc::clone(&node.datapath) as _ } else { Arc::new(NoEndpoints) };
+        let open = |options| runtime.block_on(Network::open(options, Arc::clone(&endpoints))).map(Arc::new);
+        let old = node.pods.remove(pod);
+        // With the whole range, a released address would be allocated last.
+        let pod_cidrs = old.addresses.map(IpNet::from).to_vec();
+        node.network = open(skep_cni::Options { pod_cidrs, ..node.cni.clone() })?;
+        runtime.block_on(skep_cni::handle_cni(&node.network, &cni_request("DEL", &old.name, &old.netns, &[])))?;
+        node.add_pod(&unique_tag(), u8::try_from(pod + 1)?, &[], runtime)?;
+        node.pods[pod..].rotate_right(1);
+        node.network = open(node.cni.clone())?;
+        Ok(())
+    }
+
     /// Runs a future of the CNI side.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         self._runtime.block_on(future)
@@ -272,7 +307,7 @@ impl Member {
         serve_links(&datapath, &netns, &links)?;
         let shared =
             Arc::new(Shared { netns: Arc::clone(&netns), datapath: std::sync::Mutex::new(Some(Arc::new(datapath))) });
-        let network = skep_cni::Options {
+        let cni = skep_cni::Options {
             pod_cidrs: spec.pod_cidrs.clone(),
             node_ips: spec.addresses.clone(),
             link: Some(LINK.to_owned()),
@@ -283,25 +318,28 @@ impl Member {
             netns: Some(netns.path()),
         };
         let endpoints: Arc<dyn Endpoints> = Arc::clone(&shared) as _;
-        let network = Arc::new(runtime.block_on(Network::open(network, endpoints))?);
+        let network = Arc::new(runtime.block_on(Network::open(cni.clone(), endpoints))?);
         write_sysctl(&netns, "net/ipv4/icmp_ratelimit", "0")?;
         write_sysctl(&netns, "net/ipv6/icmp/ratelimit", "0")?;
-        Ok(Self { pods: Vec::new(), spec, network, netns, wireguard, datapath: shared, links, options, pins, cgroup })
+        Ok(Self {
+            pods: Vec::new(),
+            spec,
+            network,
+            netns,
+            wireguard,
+            datapath: shared,
+            links,
+            options,
+            cni,
+            pins,
+            cgroup,
+        })
     }
 
     fn add_pod(&mut self, tag: &str, number: u8, annotations: &[(&str, &str)], runtime: &Runtime) -> Result<()> {
         let name = format!("{}-pod{number}", self.spec.name);
         let netns = Netns::create(&format!("{tag}-{name}"))?;
-        let annotations: serde_json::Value = annotations.iter().copied().collect();
-        let capabilities = serde_json::json!({"io.kubernetes.cri.pod-annotations": annotations});
-        let request = CniRequest {
-            command: "ADD".to_owned(),
-            container_id: name.clone(),
-            netns: netns.path(),
-            ifname: "eth0".to_owned(),
-            args: format!("K8S_POD_NAMESPACE=test;K8S_POD_NAME={name}"),
-            config: serde_json::to_vec(&serde_json::json!({"cniVersion": "1.1.0", "runtimeConfig": capabilities}))?,
-        };
+        let request = cni_request("ADD", &name, &netns, annotations);
         let answer = runtime.block_on(skep_cni::handle_cni(&self.network, &request))?;
         let again = runtime.block_on(skep_cni::handle_cni(&self.network, &request))?;
         anyhow::ensure!(answer == again, "a second ADD answers something else");
@@ -417,6 +455,19 @@ fn serve_links(datapath: &Datapath, netns: &Netns, links: &[Uplink]) -> Result<(
     };
     let specs: Vec<LinkSpec> = links.iter().map(spec).collect();
     Ok(netns.enter(|| datapath.sync_links(&specs))??)
+}
+
+fn cni_request(command: &str, pod: &str, netns: &Netns, annotations: &[(&str, &str)]) -> CniRequest {
+    let annotations: serde_json::Value = annotations.iter().copied().collect();
+    let capabilities = serde_json::json!({"io.kubernetes.cri.pod-annotations": annotations});
+    CniRequest {
+        command: command.to_owned(),
+        container_id: pod.to_owned(),
+        netns: netns.path(),
+        ifname: "eth0".to_owned(),
+        args: format!("K8S_POD_NAMESPACE=test;K8S_POD_NAME={pod}"),
+        config: serde_json::json!({"cniVersion": "1.1.0", "runtimeConfig": capabilities}).to_string().into_bytes(),
+    }
 }
 
 /// Connects a namespace to the switch.

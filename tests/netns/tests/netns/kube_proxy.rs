@@ -3,14 +3,21 @@
 //! `answers.txt` has kube-proxy's answers. With the binaries in `SKEP_KUBE_PROXY` and
 //! `SKEP_PORTMAP`, the test records them anew; `./x compare services` does that. Where kube-proxy's
 //! modes disagree, either answer is right. `differences.txt` has the cells in which Skep differs.
+//!
+//! This matrix has single connections on new nodes. [`history`] compares sequences of events.
 
+mod flow;
+mod history;
 mod peer;
 mod probe;
+mod random;
+mod site;
 mod stage;
 mod table;
 
 use std::collections::BTreeMap;
 
+use serde_json::Value;
 use skep_codec::from_value;
 use skep_netmodel::{HostPort, HostPorts, Model, NodeIdentity, ObjectName};
 use skep_netns::{Cluster, Member};
@@ -33,10 +40,11 @@ fn services_differ_from_those_of_kube_proxy_only_as_listed() {
     let mut wrong = Table::new();
     for routing in ["native", "vxlan"] {
         let cluster = stage::cluster(routing);
-        let mut models: Vec<Model> = cluster.nodes.iter().map(model).collect();
-        sync(&cluster, &mut models, "before");
+        let mut models: Vec<Model> = cluster.nodes.iter().map(|node| model(node, &stage::service_objects())).collect();
+        let mut sync_at = |time| sync(&cluster, &mut models, &stage::slice_objects(&cluster, time));
+        sync_at("before");
         let is_due = |cell: &Cell| !expected[cell].contains(SILENCE);
-        for (cell, answer) in observe(&cluster, routing, || sync(&cluster, &mut models, "after"), is_due, QUIET_TICKS) {
+        for (cell, answer) in observe(&cluster, routing, || sync_at("after"), is_due, QUIET_TICKS) {
             if !expected[&cell].split(" | ").any(|right| right == answer) {
                 wrong.insert(cell, format!("{answer}, not {} (kube-proxy: {})", expected[&cell], recorded[&cell]));
             }
@@ -56,7 +64,7 @@ fn the_documentation_has_the_same_differences() {
 
 /// Applies the lines of `differences.txt`. Each must change an answer.
 fn with_differences(mut table: Table) -> Table {
-    for line in DIFFERENCES.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+    for line in DIFFERENCES.lines().filter(|line| !line.is_empty() && !line.starts_with(['#', '~'])) {
         let (pattern, change) = line.split_once(": ").unwrap();
         let (old, new) = change.split_once(" => ").unwrap();
         let mut differs = false;
@@ -69,11 +77,11 @@ fn with_differences(mut table: Table) -> Table {
     table
 }
 
-fn model(node: &Member) -> Model {
+fn model(node: &Member, services: &[Value]) -> Model {
     let (name, addresses) = (node.spec.name.clone(), node.spec.addresses.clone());
     let mut model = Model::new(NodeIdentity { name, addresses, ..NodeIdentity::default() });
-    for service in stage::service_objects() {
-        assert_eq!(model.upsert_service(&from_value(service).unwrap()).problems, []);
+    for service in services {
+        assert_eq!(model.upsert_service(&from_value(service.clone()).unwrap()).problems, []);
     }
     let port = |protocol: &str| HostPort {
         host_ip: None,
@@ -87,10 +95,10 @@ fn model(node: &Member) -> Model {
 }
 
 /// Does what the daemons do when they get the EndpointSlices.
-fn sync(cluster: &Cluster, models: &mut [Model], time: &str) {
+fn sync(cluster: &Cluster, models: &mut [Model], slices: &[Value]) {
     for (node, model) in cluster.nodes.iter().zip(models) {
-        for slice in stage::slice_objects(cluster, time) {
-            assert_eq!(model.upsert_slice(&from_value(slice).unwrap()).problems, []);
+        for slice in slices {
+            assert_eq!(model.upsert_slice(&from_value(slice.clone()).unwrap()).problems, []);
         }
         let datapath = node.datapath();
         datapath.sync_services(model.specs().map(AsRef::as_ref)).unwrap();

@@ -12,7 +12,7 @@ use axum::body::Body;
 use axum::http::{Uri, header::CONTENT_TYPE};
 use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
-use skep_netns::{Cluster, Member};
+use skep_netns::{Cluster, Member, write_sysctl};
 use skep_testkit::Process;
 use tokio::sync::watch;
 
@@ -22,9 +22,11 @@ use super::table::{Table, encode};
 
 /// Long enough for TCP to send a SYN twice more.
 const QUIET_TICKS: u32 = 8;
+/// Long enough for kube-proxy to have read all changes of the matrix.
+const QUIET: Duration = Duration::from_secs(3);
 
 /// A kube-proxy, and whether each sync in its log begins or ends.
-struct KubeProxy {
+pub(super) struct KubeProxy {
     _process: Process,
     syncs: mpsc::Receiver<bool>,
 }
@@ -52,26 +54,44 @@ pub(super) fn record(binary: &OsStr) -> String {
 
 fn run(binary: &str, mode: &str) -> Table {
     let cluster = stage::cluster("native");
-    let (changes, changed) = watch::channel(Vec::new());
+    let (changes, changed) = watch::channel(stage::slice_objects(&cluster, "before"));
     let start = |node: &Member| {
-        // Leaves the interfaces and routes, by which the kernel forwards the packets.
-        node.kill();
-        skep_bpf::detach_all(node.pin_dir()).unwrap();
+        remove_skep(node);
         map_host_port(node);
-        KubeProxy::start(binary, mode, node, serve_api(&cluster, node, changed.clone()))
+        // No flow may expire between the rounds.
+        for name in ["udp", "udp-stream"] {
+            set_timeout(node, name, Duration::from_hours(1));
+        }
+        KubeProxy::start(binary, mode, "", node, serve_api(&cluster, node, &stage::service_objects(), changed.clone()))
     };
     let proxies: Vec<KubeProxy> = cluster.nodes.iter().map(start).collect();
-    proxies.iter().for_each(KubeProxy::settle);
+    proxies.iter().for_each(|proxy| proxy.settle(QUIET));
     let change = || {
-        proxies.iter().for_each(|proxy| proxy.syncs.try_iter().for_each(drop));
+        proxies.iter().for_each(KubeProxy::forget_syncs);
         changes.send(stage::slice_objects(&cluster, "after")).unwrap();
-        proxies.iter().for_each(KubeProxy::settle);
+        proxies.iter().for_each(|proxy| proxy.settle(QUIET));
     };
     observe(&cluster, "native", change, |_| false, QUIET_TICKS)
 }
 
+/// Leaves the interfaces and routes, by which the kernel forwards the packets.
+pub(super) fn remove_skep(node: &Member) {
+    node.kill();
+    skep_bpf::detach_all(node.pin_dir()).unwrap();
+    // kube-proxy and its API server must not take a port that a client on the host binds later.
+    write_sysctl(&node.netns, "net/ipv4/ip_local_port_range", "2000 8000").unwrap();
+}
+
+/// Sets the netfilter timeout for which Skep has this name.
+pub(super) fn set_timeout(node: &Member, name: &str, timeout: Duration) {
+    let (protocol, state) = name.split_at(3);
+    let path = format!("net/netfilter/nf_conntrack_{protocol}_timeout{}", state.replace('-', "_"));
+    write_sysctl(&node.netns, &path, &timeout.as_secs().to_string()).unwrap();
+}
+
 impl KubeProxy {
-    fn start(binary: &str, mode: &str, node: &Member, api: SocketAddr) -> Self {
+    /// Only the syncs of `family`, such as `IPv4`, are waited for; all if it is empty.
+    pub(super) fn start(binary: &str, mode: &str, family: &'static str, node: &Member, api: SocketAddr) -> Self {
         let mut command = node.netns.command(binary).unwrap();
         command.args([
             "--proxy-mode",
@@ -82,8 +102,7 @@ impl KubeProxy {
             &format!("http://{api}"),
         ]);
         command.args(["--cluster-cidr=10.42.0.0/16,fd00:42::/32", "--v=2", "--oom-score-adj=0"]);
-        // No flow may expire between the rounds.
-        command.args(["--conntrack-udp-timeout=1h", "--conntrack-udp-timeout-stream=1h"]);
+        command.args(["--iptables-min-sync-period=0", "--iptables-sync-period=1h"]);
         // These settings would change the whole machine.
         command.args(
             ["max-per-core", "tcp-timeout-established", "tcp-timeout-close-wait"]
@@ -93,7 +112,8 @@ impl KubeProxy {
         let (log, (sender, syncs)) = (BufReader::new(process.child().stderr.take().unwrap()), mpsc::channel());
         std::thread::spawn(move || {
             for line in log.lines().map_while(Result::ok) {
-                if line.contains("tables rules\"") || line.contains("SyncProxyRules complete") {
+                let is_sync = line.contains("tables rules\"") || line.contains("SyncProxyRules complete");
+                if is_sync && line.contains(family) {
                     let _ = sender.send(line.contains("Syncing"));
                 } else if !line.starts_with('I') {
                     eprintln!("{line}");
@@ -103,12 +123,16 @@ impl KubeProxy {
         Self { _process: process, syncs }
     }
 
-    /// Waits for a sync, and then until none has run for longer than the minimum sync period.
-    fn settle(&self) {
+    pub(super) fn forget_syncs(&self) {
+        self.syncs.try_iter().for_each(drop);
+    }
+
+    /// Waits for a sync, and then until none has run for `quiet`.
+    pub(super) fn settle(&self, quiet: Duration) {
         let (mut begun, mut ended) = (0, 0);
         loop {
             let is_idle = begun > 0 && ended >= begun;
-            match self.syncs.recv_timeout(Duration::from_secs(if is_idle { 3 } else { 120 })) {
+            match self.syncs.recv_timeout(if is_idle { quiet } else { Duration::from_mins(2) }) {
                 Ok(true) => begun += 1,
                 Ok(false) => ended += 1,
                 Err(error) => return assert!(is_idle, "kube-proxy does not sync: {error}"),
@@ -134,26 +158,32 @@ fn map_host_port(node: &Member) {
     assert!(output.status.success(), "{output:?}");
 }
 
-/// Serves the part of the API that kube-proxy reads. Only EndpointSlices change, once.
-fn serve_api(cluster: &Cluster, node: &Member, changed: watch::Receiver<Vec<Value>>) -> SocketAddr {
+/// Serves the part of the API that kube-proxy reads. Only EndpointSlices change.
+pub(super) fn serve_api(
+    cluster: &Cluster,
+    node: &Member,
+    services: &[Value],
+    changed: watch::Receiver<Vec<Value>>,
+) -> SocketAddr {
     let addresses: Vec<_> = node.spec.addresses.iter().map(|ip| json!({"type": "InternalIP", "address": ip})).collect();
     let lists = Arc::new(json!({
         "nodes": [{"metadata": {"name": node.spec.name}, "status": {"addresses": addresses}}],
-        "services": stage::service_objects(),
-        "endpointslices": stage::slice_objects(cluster, "before"),
+        "services": services,
+        "endpointslices": *changed.borrow(),
     }));
     let answer = move |uri: Uri| {
-        let (lists, mut changed) = (Arc::clone(&lists), changed.clone());
+        let (lists, changed) = (Arc::clone(&lists), changed.clone());
         let resource = uri.path().rsplit('/').next().unwrap().to_owned();
         let list = json!({"metadata": {"resourceVersion": "1"}, "items": lists[&resource]});
-        let events = async move {
-            if resource != "endpointslices" || changed.changed().await.is_err() {
-                return Ok::<_, Infallible>(String::new());
-            }
-            Ok(changed.borrow().iter().map(|slice| json!({"type": "MODIFIED", "object": slice}).to_string()).collect())
-        };
+        let events = stream::unfold((resource == "endpointslices").then_some(changed), |changed| async {
+            let mut changed = changed?;
+            changed.changed().await.ok()?;
+            let event = |slice| json!({"type": "MODIFIED", "object": slice}).to_string();
+            let events: String = changed.borrow().iter().cloned().map(event).collect();
+            Some((Ok::<_, Infallible>(events), Some(changed)))
+        });
         let body = match uri.query().is_some_and(|query| query.contains("watch=true")) {
-            true => Body::from_stream(stream::once(events).chain(stream::pending())),
+            true => Body::from_stream(events.chain(stream::pending())),
             false => Body::from(list.to_string()),
         };
         std::future::ready(([(CONTENT_TYPE, "application/json")], body))

@@ -322,7 +322,7 @@ fn sctp(own: SocketAddr) -> std::net::UdpSocket {
     socket
 }
 
-fn errno(error: &io::Error) -> String {
+pub(super) fn errno(error: &io::Error) -> String {
     match Errno::from_raw(error.raw_os_error().unwrap()) {
         // A round may take longer than TCP waits.
         Errno::ETIMEDOUT => SILENCE.to_owned(),

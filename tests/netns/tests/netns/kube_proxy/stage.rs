@@ -1,6 +1,7 @@
 //! The hosts and objects of the matrix, which are the same for both proxies.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde_json::{Value, json};
 use skep_netmodel::RoutingMode;
@@ -15,7 +16,7 @@ pub(super) const PROTOCOLS: [&str; 3] = ["tcp", "udp", "sctp"];
 /// The pod of each node that is a backend and has a host port.
 pub(super) const BACKEND_POD: usize = 2;
 /// The node port of a Service is this plus its number.
-const NODE_PORTS: u16 = 30_000;
+pub(super) const NODE_PORTS: u16 = 30_000;
 
 /// A client or a backend.
 pub(super) struct Host<'a> {
@@ -26,14 +27,8 @@ pub(super) struct Host<'a> {
 
 impl<'a> Host<'a> {
     pub(super) fn named(cluster: &'a Cluster, name: &str) -> Self {
-        let (node, pod) = match name {
-            "mesh" => (0, Some(0)),
-            "pod" => (0, Some(1)),
-            "backend" | "local" => (0, Some(BACKEND_POD)),
-            "remote" => (1, Some(BACKEND_POD)),
-            "host" | "node1" => (0, None),
-            "node2" => (1, None),
-            _ => return Self { netns: &cluster.outside, addresses: [OUTSIDE, OUTSIDE_V6], node: None },
+        let Some((node, pod)) = place(name) else {
+            return Self { netns: &cluster.outside, addresses: [OUTSIDE, OUTSIDE_V6], node: None };
         };
         let node = &cluster.nodes[node];
         let (netns, addresses) = match pod {
@@ -52,18 +47,37 @@ impl<'a> Host<'a> {
     }
 }
 
-/// Two nodes whose default route leads to the host outside. That sends everything to the first
-/// node, and forwards nothing.
+/// The indexes of a host's node and pod; `None` outside the cluster.
+pub(super) fn place(name: &str) -> Option<(usize, Option<usize>)> {
+    Some(match name {
+        "mesh" => (0, Some(0)),
+        "pod" => (0, Some(1)),
+        "backend" | "local" => (0, Some(BACKEND_POD)),
+        "remote" => (1, Some(BACKEND_POD)),
+        "local2" => (0, Some(BACKEND_POD + 1)),
+        "remote2" => (1, Some(BACKEND_POD + 1)),
+        "host" | "node1" => (0, None),
+        "node2" => (1, None),
+        _ => return None,
+    })
+}
+
 pub(super) fn cluster(routing: &str) -> Cluster {
-    let routing = if routing == "vxlan" { RoutingMode::Vxlan } else { RoutingMode::Native };
-    let annotations = vec![("network.skep.io/service-translation", "packet")];
     // No flow may expire between the rounds.
     let tune = |options: &mut skep_bpf::Options| {
         for name in ["udp", "udp-stream"] {
             options.timeouts = options.timeouts.with(name, std::time::Duration::from_hours(1)).unwrap();
         }
     };
-    let cluster = Cluster::new(&Setup { pods: 3, tune, routing, annotations, ..Setup::default() });
+    cluster_with(routing, Setup { pods: 3, tune, ..Setup::default() })
+}
+
+/// Two nodes whose default route leads to the host outside. That sends everything to the first
+/// node, and forwards nothing.
+pub(super) fn cluster_with(routing: &str, setup: Setup) -> Cluster {
+    let routing = if routing == "vxlan" { RoutingMode::Vxlan } else { RoutingMode::Native };
+    let annotations = vec![("network.skep.io/service-translation", "packet")];
+    let cluster = Cluster::new(&Setup { routing, annotations, ..setup });
     for (name, router) in [("node1", "outside"), ("node2", "outside"), ("outside", "node1")] {
         let netns = Host::named(&cluster, name).netns;
         for via in Host::named(&cluster, router).addresses {
@@ -97,7 +111,7 @@ fn services() -> impl Iterator<Item = (u16, (&'static str, &'static str))> {
     (1..).zip(BACKENDS.iter().flat_map(|backends| POLICIES.iter().map(move |policy| (*backends, *policy))))
 }
 
-fn addresses(kind: &str, number: u16) -> [IpAddr; 2] {
+pub(super) fn addresses(kind: &str, number: u16) -> [IpAddr; 2] {
     let prefixes = match kind {
         "cluster-ip" => ["10.96.0.", "fd00:96::"],
         "external-ip" => ["198.51.100.", "2001:db8:1::"],
@@ -107,51 +121,59 @@ fn addresses(kind: &str, number: u16) -> [IpAddr; 2] {
 }
 
 pub(super) fn service_objects() -> Vec<Value> {
-    let object = |(number, (_, policy)): (u16, (&str, &str))| {
-        let node_port = NODE_PORTS + number;
-        let port =
-            |name: &str| json!({"name": name, "protocol": name.to_uppercase(), "port": 80, "nodePort": node_port});
-        let policy = |side| if policy == side || policy == "both" { "Local" } else { "Cluster" };
-        let cluster_ips = addresses("cluster-ip", number);
-        let ingress = addresses("balancer", number).map(|ip| json!({"ip": ip, "ipMode": "VIP"}));
-        json!({
-            "metadata": {"namespace": "test", "name": format!("s{number}")},
-            "spec": {
-                "type": "LoadBalancer", "ipFamilies": ["IPv4", "IPv6"], "ports": PROTOCOLS.map(port),
-                "clusterIP": cluster_ips[0], "clusterIPs": cluster_ips, "externalIPs": addresses("external-ip", number),
-                "internalTrafficPolicy": policy("internal"), "externalTrafficPolicy": policy("external"),
-                "healthCheckNodePort": (policy("external") == "Local").then_some(node_port + 1_000),
-            },
-            "status": {"loadBalancer": {"ingress": ingress}},
-        })
-    };
-    services().map(object).collect()
+    services().map(|(number, (_, policy))| service_object(number, policy)).collect()
+}
+
+pub(super) fn service_object(number: u16, policy: &str) -> Value {
+    let node_port = NODE_PORTS + number;
+    let port = |name: &str| json!({"name": name, "protocol": name.to_uppercase(), "port": 80, "nodePort": node_port});
+    let policy = |side| if policy == side || policy == "both" { "Local" } else { "Cluster" };
+    let cluster_ips = addresses("cluster-ip", number);
+    let ingress = addresses("balancer", number).map(|ip| json!({"ip": ip, "ipMode": "VIP"}));
+    json!({
+        "metadata": {"namespace": "test", "name": format!("s{number}")},
+        "spec": {
+            "type": "LoadBalancer", "ipFamilies": ["IPv4", "IPv6"], "ports": PROTOCOLS.map(port),
+            "clusterIP": cluster_ips[0], "clusterIPs": cluster_ips, "externalIPs": addresses("external-ip", number),
+            "internalTrafficPolicy": policy("internal"), "externalTrafficPolicy": policy("external"),
+            "healthCheckNodePort": (policy("external") == "Local").then_some(node_port + 1_000),
+        },
+        "status": {"loadBalancer": {"ingress": ingress}},
+    })
 }
 
 /// The EndpointSlices `before` or `after` the change.
 pub(super) fn slice_objects(cluster: &Cluster, time: &str) -> Vec<Value> {
-    let object = |number: u16, backends: &str, family: usize| {
-        let endpoint = |name, is_ready: bool| {
-            let host = Host::named(cluster, name);
-            let conditions = json!({"ready": is_ready, "serving": true, "terminating": !is_ready});
-            let node = &host.node.unwrap().spec.name;
-            json!({"addresses": [host.addresses[family]], "nodeName": node, "conditions": conditions})
-        };
+    let objects = |(number, (backends, _)): (u16, (&str, &str))| {
         let endpoints = match backends.split('>').nth(usize::from(time == "after")).unwrap() {
             "none" => vec![],
-            "terminating" => vec![endpoint("local", false)],
-            "draining" => vec![endpoint("local", false), endpoint("remote", true)],
-            name => vec![endpoint(name, true)],
+            "terminating" => vec![("local", false)],
+            "draining" => vec![("local", false), ("remote", true)],
+            name => vec![(name, true)],
         };
-        let ports = PROTOCOLS.map(|name| json!({"name": name, "protocol": name.to_uppercase(), "port": TARGET_PORT}));
-        json!({
-            "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
-            "metadata": {
-                "namespace": "test", "name": format!("s{number}-{family}"), "resourceVersion": time,
-                "labels": {"kubernetes.io/service-name": format!("s{number}")},
-            },
-            "addressType": (["IPv4", "IPv6"][family]), "endpoints": endpoints, "ports": ports,
-        })
+        [0, 1].map(|family| slice_object(cluster, number, family, &endpoints))
     };
-    services().flat_map(|(number, (backends, _))| [0, 1].map(|family| object(number, backends, family))).collect()
+    services().flat_map(objects).collect()
+}
+
+/// An EndpointSlice with these hosts, which are ready or terminating.
+pub(super) fn slice_object(cluster: &Cluster, number: u16, family: usize, hosts: &[(&str, bool)]) -> Value {
+    static VERSION: AtomicU32 = AtomicU32::new(1);
+    let version = VERSION.fetch_add(1, Ordering::Relaxed).to_string();
+    let endpoint = |&(name, is_ready): &(&str, bool)| {
+        let host = Host::named(cluster, name);
+        let conditions = json!({"ready": is_ready, "serving": true, "terminating": !is_ready});
+        let node = &host.node.unwrap().spec.name;
+        json!({"addresses": [host.addresses[family]], "nodeName": node, "conditions": conditions})
+    };
+    let endpoints: Vec<_> = hosts.iter().map(endpoint).collect();
+    let ports = PROTOCOLS.map(|name| json!({"name": name, "protocol": name.to_uppercase(), "port": TARGET_PORT}));
+    json!({
+        "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
+        "metadata": {
+            "namespace": "test", "name": format!("s{number}-{family}"), "resourceVersion": version,
+            "labels": {"kubernetes.io/service-name": format!("s{number}")},
+        },
+        "addressType": (["IPv4", "IPv6"][family]), "endpoints": endpoints, "ports": ports,
+    })
 }

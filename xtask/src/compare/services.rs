@@ -1,0 +1,54 @@
+//! Runs the tests that compare Skep with a real kube-proxy.
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result};
+
+use super::{KUBERNETES, install};
+use crate::{build, shell};
+
+/// The CNI plugins, of which `portmap` serves host ports beside kube-proxy.
+const CNI_PLUGINS: &str = "1.3.0";
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Play only random histories, starting with this seed. By default, the tests' recorded answers
+    /// are also renewed, and seeds start at 0.
+    #[arg(long)]
+    seed: Option<u64>,
+    /// Number of random histories. Any 16 cover all combinations of routing mode, forwarding mode,
+    /// IP family and timeouts.
+    #[arg(long, value_name = "N", default_value_t = 16)]
+    histories: u64,
+    /// Maximum number of replays to shrink a history that differs. With 0, all its differences are
+    /// shown.
+    #[arg(long, value_name = "N", default_value_t = 30)]
+    shrink: u64,
+    /// Play only the histories in this file, in the form in which they are printed.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "histories"])]
+    replay: Option<PathBuf>,
+}
+
+pub(super) fn run(args: &Args) -> Result<()> {
+    let kube_proxy = install("kubernetes-node", KUBERNETES, "bin/kube-proxy")?;
+    let portmap = install("cni-plugins", CNI_PLUGINS, "lib/cni/portmap")?;
+    build::prepare()?;
+    let filter =
+        if args.seed.is_some() || args.replay.is_some() { "kube_proxy::history::random" } else { "kube_proxy::" };
+    let mut test = shell::cargo();
+    test.args(["test", "--locked", "--package", "skep-netns", "--test", "netns", filter]);
+    test.args(["--", "--include-ignored", "--nocapture", "--test-threads=1"]);
+    test.env("SKEP_KUBE_PROXY", kube_proxy).env("SKEP_PORTMAP", portmap);
+    let numbers =
+        [("SKEP_SEED", args.seed.unwrap_or(0)), ("SKEP_HISTORIES", args.histories), ("SKEP_SHRINK", args.shrink)];
+    test.envs(numbers.map(|(name, number)| (name, number.to_string())));
+    if let Some(path) = &args.replay {
+        test.env("SKEP_REPLAY", path.canonicalize().with_context(|| format!("find {}", path.display()))?);
+    }
+    // Each history needs new nodes, which would otherwise all wait for the verifier.
+    let pool = format!("/sys/fs/bpf/skep-compare-pool-{}", std::process::id());
+    let outcome = shell::run(test.env("SKEP_PROGRAM_POOL", &pool));
+    // There is no pool if no test has run.
+    let _ = std::fs::remove_dir_all(pool);
+    outcome
+}
