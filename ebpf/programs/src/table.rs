@@ -3,5 +3,6 @@
 pub mod address;
 pub mod backend;
 pub mod conntrack;
+pub mod datagram;
 pub mod policy;
 pub mod service;

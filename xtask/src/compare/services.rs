@@ -33,11 +33,11 @@ pub(super) fn run(args: &Args) -> Result<()> {
     let kube_proxy = install("kubernetes-node", KUBERNETES, "bin/kube-proxy")?;
     let portmap = install("cni-plugins", CNI_PLUGINS, "lib/cni/portmap")?;
     build::prepare()?;
-    let filter =
-        if args.seed.is_some() || args.replay.is_some() { "kube_proxy::history::random" } else { "kube_proxy::" };
+    let skips_recorded = args.seed.is_some() || args.replay.is_some();
+    let filter = if skips_recorded { "kube_proxy::history::histories" } else { "kube_proxy::" };
     let mut test = shell::cargo();
-    test.args(["test", "--locked", "--package", "skep-netns", "--test", "netns", filter]);
-    test.args(["--", "--include-ignored", "--nocapture", "--test-threads=1"]);
+    test.args(["test", "--locked", "--workspace", "--test", "netns", filter, "--", "--nocapture", "--test-threads=1"]);
+    test.envs(skips_recorded.then_some(("SKEP_SKIP_RECORDED", "1")));
     test.env("SKEP_KUBE_PROXY", kube_proxy).env("SKEP_PORTMAP", portmap);
     let numbers =
         [("SKEP_SEED", args.seed.unwrap_or(0)), ("SKEP_HISTORIES", args.histories), ("SKEP_SHRINK", args.shrink)];

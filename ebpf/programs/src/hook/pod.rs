@@ -46,6 +46,7 @@ fn send(skb: Skb, cx: &mut Context) -> Step {
     }
     enforce::pods::check(skb, cx)?;
     translate::after_policy(skb, cx)?;
+    track::note_untracked(cx);
     if cx.is_to_pod() {
         note_decision(skb, cx, Metric::LocalDelivery);
         if cx.is_on(CONFIG_DEBUG) {
@@ -100,6 +101,7 @@ fn pod_netkit(ctx: TcContext) -> i32 {
             return Ok(());
         }
         note_passed(cx);
+        track::note_untracked(cx);
         note_decision(skb, cx, Metric::PodToLink);
         deliver::to_next_hop(skb, cx, true)
     })

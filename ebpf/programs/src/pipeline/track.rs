@@ -20,6 +20,7 @@ use crate::table::backend::{answered, attempted, seed};
 use crate::table::conntrack::{
     Added, abandon, claim, commit, connections_of, find_connection, may_be_tracked, now, reserve, update_connection,
 };
+use crate::table::datagram::{is_traced, trace_datagram};
 use crate::table::policy::peer;
 use crate::table::service::is_frontend;
 
@@ -68,6 +69,14 @@ pub fn track_packet(cx: &mut Context) {
     update_connection(&mut cx.conn, flow, cx.now);
     if flow.tcp_flags & TCP_SYN != 0 {
         note_handshake(cx);
+    }
+}
+
+/// Leaves a trace of a pod's datagram that has no connection.
+#[inline(always)]
+pub fn note_untracked(cx: &Context) {
+    if cx.ip.proto == PROTO_UDP && cx.conn.is(CtKind::NONE) && cx.remote != 0 {
+        trace_datagram(&cx.flow.tuple);
     }
 }
 
@@ -226,8 +235,8 @@ fn is_masqueraded(cx: &mut Context) -> bool {
         && cx.rival.entry.flags & CT_CHAINED == 0
 }
 
-/// Whether the port belongs to a frontend or a socket, which are not in the table. `cx.key` has the
-/// tuple of replies.
+/// Whether the port belongs to a frontend, a socket or an untracked flow. `cx.key` has the tuple
+/// of replies.
 #[global]
 fn has_other_owner(skb: Skb, cx: &Context) -> bool {
     let to = &cx.conn.entry.to;
@@ -235,7 +244,7 @@ fn has_other_owner(skb: Skb, cx: &Context) -> bool {
         return is_of_host(skb, &cx.key);
     }
     if to.proto != PROTO_TCP {
-        return false;
+        return to.proto == PROTO_UDP && cx.is_from_pod() && is_traced(to, cx.now);
     }
     if !cx.is_inbound() {
         return to.src_port.get() < UNPRIVILEGED && cx.src.netns != 0 && is_connected(skb, cx.src.netns, &cx.key);

@@ -27,6 +27,10 @@ fn each_peer_of_a_socket_keeps_its_backend_and_its_address() {
             assert_eq!(*answers.entry(to).or_insert_with(|| answer.clone()), answer);
         }
         assert_eq!(answers[&vip(1)].1.port(), socket.local_addr().unwrap().port());
+        // Direct flows keep their port if they are first.
+        let socket = udp_socket(from);
+        let seen = [direct(1), direct(2), vip(1), direct(1), direct(2)].map(|to| ask_udp(&socket, to).unwrap());
+        assert_eq!(seen[..2], seen[3..]);
     }
 }
 

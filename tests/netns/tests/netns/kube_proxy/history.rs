@@ -33,8 +33,18 @@ struct Comparison {
     skep: Vec<String>,
 }
 
+/// Without kube-proxy, only the recorded histories are played.
 #[test]
-fn recorded_histories_differ_only_as_listed() {
+fn histories_differ_only_as_listed() {
+    if env::var_os("SKEP_SKIP_RECORDED").is_none() {
+        compare_recorded();
+    }
+    if let Ok(binary) = env::var("SKEP_KUBE_PROXY") {
+        compare_new(&binary);
+    }
+}
+
+fn compare_recorded() {
     let mut recorded = decode(include_str!("histories.txt"));
     if let Ok(binary) = env::var("SKEP_KUBE_PROXY") {
         for (history, answers) in &mut recorded {
@@ -48,10 +58,7 @@ fn recorded_histories_differ_only_as_listed() {
     assert!(wrong.is_empty(), "unexpected answers:\n{}", wrong.join("\n"));
 }
 
-#[test]
-#[ignore = "needs kube-proxy; run `./x compare services`"]
-fn random_histories_differ_only_as_listed() {
-    let binary = env::var("SKEP_KUBE_PROXY").unwrap();
+fn compare_new(binary: &str) {
     let number = |name| env::var(name).unwrap().parse::<u64>().unwrap();
     let histories: Vec<_> = if let Ok(path) = env::var("SKEP_REPLAY") {
         decode(&fs::read_to_string(&path).unwrap()).into_iter().map(|(history, _)| (path.clone(), history)).collect()
@@ -59,7 +66,7 @@ fn random_histories_differ_only_as_listed() {
         let seeds = (0..number("SKEP_HISTORIES")).map(|offset| number("SKEP_SEED").wrapping_add(offset));
         seeds.map(|seed| (format!("seed {seed}"), random::history(seed))).collect()
     };
-    let compare = |history| Comparison { linux: play(&history, Some(&binary)), skep: play(&history, None), history };
+    let compare = |history| Comparison { linux: play(&history, Some(binary)), skep: play(&history, None), history };
     let mut failed = Vec::new();
     for (name, history) in histories {
         let whole = compare(history);
