@@ -7,7 +7,7 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use skep_benchmark::{Row, Turns, Unit, World};
 use skep_netns::{Cluster, Crafted, Member, OUTSIDE, Plain, Setup, take_cpu};
 
@@ -25,18 +25,19 @@ fn main() -> Result<()> {
     ensure!(plain.nodes[0].command("nft")?.arg(RULES).status()?.success(), "nft has refused the rules");
     let subjects = [
         ("skep", &empty.outside, &empty.pod(0, 0).netns, Some(&empty.nodes[0])),
-        ("skep-90%-full", &full.outside, &full.pod(0, 0).netns, Some(node)),
         ("netfilter", &plain.outside, &plain.pods[0][0], None),
+        ("skep-90%-full", &full.outside, &full.pod(0, 0).netns, Some(node)),
     ];
     let bind = || anyhow::Ok((TcpListener::bind(SERVER)?, UdpSocket::bind(SERVER)?));
     let servers = subjects.iter().map(|(_, outside, ..)| outside.enter(bind)?).collect::<Result<Vec<_>>>()?;
     let mut world = World::default();
     for (metric, is_tcp) in [("tcp_connections", true), ("udp_queries", false)] {
-        for turn in Turns::new(subjects.len(), rounds, Turns::seed()) {
+        // UDP flows do not close, so they would fill the last tenth of the table.
+        for turn in Turns::new(subjects.len() - usize::from(!is_tcp), rounds, Turns::seed()) {
             let ((name, _, pod, node), (tcp, udp)) = (subjects[turn.subject], &servers[turn.subject]);
             udp.set_read_timeout(TIMEOUT)?;
             let measure = || pod.enter(|| rate(|| if is_tcp { connect(tcp) } else { query(udp) }))?;
-            let rate = node.map_or_else(measure, |node| node.inside(measure))?;
+            let rate = node.map_or_else(measure, |node| node.inside(measure)).context(name)?;
             if turn.round.is_some() {
                 world.add(name, metric, Unit::PerSecond, rate);
             }
