@@ -73,7 +73,7 @@ pub fn rewrite<P: PacketMut + ?Sized>(
     Ok(())
 }
 
-/// As [`rewrite`], for later fragments and other protocols. `multiply` is [`crate::crc32c_multiply`].
+/// As [`rewrite`], for all other packets. `multiply` is [`crate::crc32c_multiply`].
 ///
 /// # Errors
 /// The packet is cut short, or is the first fragment of an SCTP packet whose ports change.

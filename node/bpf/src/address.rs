@@ -62,7 +62,8 @@ impl Datapath {
         let table = &inspector.maps.node_addresses;
         let mut missing: HashSet<Ip> = addresses.iter().map(|&address| address.into()).collect();
         for (address, held) in table.dump()? {
-            if (held == kind || held == NODE_OWN) && !missing.remove(&address) && held == kind {
+            let is_wanted = (held == kind || held == NODE_OWN) && missing.remove(&address);
+            if held == kind && !is_wanted {
                 table.delete(&address)?;
             }
         }

@@ -136,7 +136,8 @@ fn host_egress(ctx: TcContext) -> i32 {
         firewall::check(skb, cx, Role::Sender)?;
         find_endpoint(&cx.ip.src, &mut cx.src);
         classify::guard_encryption(cx)?;
-        let has_egress = find_egress(&cx.ip.src, &mut cx.egress) && cx.egress.addr != cx.ip.src;
+        let has_egress =
+            find_egress(&cx.ip.src, &mut cx.egress) && cx.egress.addr != cx.ip.src && !is_secondary(skb.ifindex());
         if has_egress || cx.is_from_pod() {
             return if remote_flags(&cx.ip.dst) == 0 { masquerade::masquerade(skb, cx, has_egress) } else { Ok(()) };
         }

@@ -56,6 +56,9 @@ fn send(skb: Skb, cx: &mut Context) -> Step {
     } else if cx.conn.is_reply() && cx.conn.is_translated() && cx.conn.entry.ifindex != 0 {
         route::route_to_client(skb, cx)
     } else {
+        if cx.conn.is(CtKind::MASQUERADE) {
+            translate::masquerade::masquerade_known(skb, cx)?;
+        }
         route::route_packet(skb, cx)
     }
 }

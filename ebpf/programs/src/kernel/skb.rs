@@ -30,6 +30,9 @@ pub mod mark {
     pub const RELEASE: u32 = 0x736b_6600;
 }
 
+/// The `tc_index` of a packet that a pod has sent to the host.
+const FOR_HOST: u32 = 0x736b;
+
 /// The packet of a tc program.
 #[derive(Clone, Copy)]
 pub struct Skb(*mut __sk_buff);
@@ -57,6 +60,8 @@ impl Skb {
         gso_size,
         /// `PACKET_HOST` and the like.
         pkt_type,
+        /// A number that, unlike the mark, has no effect on routing and netfilter.
+        tc_index,
         /// The mark.
         mark,
         /// Whether the kernel has taken a VLAN tag off the frame.
@@ -98,6 +103,19 @@ impl Skb {
         self.ingress_ifindex() == 0
     }
 
+    /// Records whether a pod's packet is for the host, before the stack gets it.
+    #[inline(always)]
+    pub fn set_for_host(self, is_for_host: bool) {
+        // SAFETY: the context is valid for the whole program.
+        unsafe { (&raw mut (*self.0).tc_index).write_volatile(if is_for_host { FOR_HOST } else { 0 }) };
+    }
+
+    /// Whether a pod's packet leaves the node only because netfilter has changed its destination.
+    #[inline(always)]
+    pub fn was_for_host(self) -> bool {
+        self.tc_index() == FOR_HOST
+    }
+
     /// Whether the frame belongs to a VLAN interface above this one. Both interfaces' hooks see it.
     #[inline(always)]
     pub fn is_of_vlan(self) -> bool {
@@ -113,7 +131,7 @@ impl Skb {
 
     /// Makes the kernel accept the frame, whichever MAC address it has arrived with.
     #[inline(always)]
-    pub fn set_for_this_host(self) -> Result<(), Malformed> {
+    pub fn accept_any_mac(self) -> Result<(), Malformed> {
         const PACKET_HOST: u32 = 0;
         self.ctx().change_type(PACKET_HOST).map_err(|_| Malformed)
     }

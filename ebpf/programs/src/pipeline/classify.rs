@@ -65,7 +65,7 @@ pub fn from_tunnel(skb: Skb, cx: &mut Context, is_ip: bool) -> Step {
     }
     find_endpoint(&cx.ip.dst, &mut cx.dst);
     // MAC addresses have no meaning inside the tunnel.
-    Ok(skb.set_for_this_host()?)
+    Ok(skb.accept_any_mac()?)
 }
 
 #[global]

@@ -35,9 +35,14 @@ pub fn route_packet(skb: Skb, cx: &mut Context) -> Step {
             if leaves && cx.is_on(CONFIG_EGRESS) && !cx.conn.is_reply() {
                 route_to_gateway(skb, cx)?;
             }
+            // The kernel reports a dead neighbour only if it has routed the packet itself.
+            if leaves && cx.flow.opens && !cx.is_on(CONFIG_CUSTOM_ROUTING) && cx.route.next_hop() == cx.ip.dst {
+                return deliver::hop(skb, cx).and_then(|()| redirect_unrouted(cx.route.fib.ifindex));
+            }
             return deliver::to_next_hop(skb, cx, is_uplink && !leaves);
         }
     }
+    skb.set_for_host(cx.route.is_local());
     note_decision(skb, cx, Metric::PodToStack);
     Ok(())
 }

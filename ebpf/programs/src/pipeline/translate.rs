@@ -64,7 +64,7 @@ fn to_backend(skb: Skb, cx: &mut Context) -> Step {
 #[global]
 fn reverse(skb: Skb, cx: &mut Context) -> Step {
     if skb.is_for_other_host() && cx.is_inbound() {
-        skb.set_for_this_host()?;
+        skb.accept_any_mac()?;
     }
     if cx.conn.entry.ifindex != 0 {
         clear_endpoint(&mut cx.dst);

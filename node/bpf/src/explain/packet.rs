@@ -174,7 +174,7 @@ impl Explainer<'_> {
             return Ok(After::End(self.arrive_at_node(source, destination, proto, steps)));
         }
         steps.push(step("route", &format!("the host stack sends it via {}", link_name(route.link)), Vec::new()));
-        Ok(match self.endpoint(destination.ip())? {
+        Ok(match self.endpoint(destination.ip())?.filter(|endpoint| endpoint.ifindex == route.link) {
             Some(endpoint) => After::Program("pod_ingress", endpoint.ifindex),
             None => After::Program("host_egress", route.link),
         })
@@ -182,7 +182,9 @@ impl Explainer<'_> {
 
     /// The packet leaves the node.
     fn leave(&self, at: &str, how: &str, seen: &Ends, steps: &mut Vec<Step>) -> Result<Outcome, Error> {
-        let Some((entry, node)) = self.remote(seen.destination.ip())? else {
+        // A rule may route a local pod's address elsewhere.
+        let is_diverted = self.endpoint(seen.destination.ip())?.is_some();
+        let Some((entry, node)) = self.remote(seen.destination.ip())?.filter(|_| !is_diverted) else {
             steps.push(step(at, &format!("leaves the cluster {how}, from {}", text(seen.source)), Vec::new()));
             return Ok(forwarded(seen.source, seen.destination, "outside"));
         };

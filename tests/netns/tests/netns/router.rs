@@ -42,11 +42,17 @@ fn storage(cluster: &Cluster, kind: &str) -> (Server, Netns) {
     match kind {
         "tun" => connect_tun([(node, "storage"), (&far, "eth0")]),
         "veth" => ip(node, &format!("link add storage type veth peer name eth0 netns {}", far.name())),
+        "bridge" => {
+            ip(node, "link add storage type bridge");
+            ip(node, &format!("link add port up master storage type veth peer name eth0 netns {}", far.name()));
+        }
         _ => {
             ip(node, "link add storage link uplink type macvlan");
             ip(&cluster.switch, &format!("link add far up master br0 type veth peer name eth0 netns {}", far.name()));
         }
     }
+    // Without a link-local address, the node solicits no neighbour for a forwarded packet.
+    ip(node, "address add fe80::1/64 dev storage nodad");
     add_addresses(node, "storage", 88, 1);
     add_addresses(&far, "eth0", 88, 2);
     cluster.sync_links().unwrap();
@@ -96,7 +102,7 @@ fn pods_are_masqueraded_on_a_secondary_interface_which_has_no_node_ports() {
 #[test]
 fn a_secondary_interface_keeps_its_netfilter_rules_and_policies_and_mtus_apply() {
     let cluster = Cluster::new(&Setup { nodes: 1, routing: Vxlan, ..Setup::default() });
-    let (node, pod, _far) = (&cluster.nodes[0], &cluster.pod(0, 0).netns, storage(&cluster, "veth"));
+    let (node, pod, (_server, far)) = (&cluster.nodes[0], &cluster.pod(0, 0).netns, storage(&cluster, "bridge"));
     set_policy(node, serde_json::json!({"policyTypes": ["Ingress"]}));
     for (family, own) in node.spec.addresses.iter().enumerate() {
         let (table, to) = (["ip", "ip6"][family], SocketAddr::new(address(family, 88, 2), POD_PORT));
@@ -104,6 +110,7 @@ fn a_secondary_interface_keeps_its_netfilter_rules_and_policies_and_mtus_apply()
             "table {table} docker {{ chain pre {{ type nat hook prerouting priority dstnat; tcp dport 5000 dnat to {to}; }}; }}"
         );
         assert!(node.netns.command("nft").unwrap().arg(rules).status().unwrap().success());
+        ip(&far, &format!("route add default via {}", address(family, 88, 1)));
         for to in [to, SocketAddr::new(*own, 5_000)] {
             there_and_back(&mut call_at(pod, to).unwrap().2, 100_000);
         }
@@ -197,6 +204,15 @@ fn routes_and_rules_apply_to_packets_for_pods() {
                 change(format!("{flag} {noun} delete {what}"), false);
             }
         }
+    }
+}
+
+#[test]
+fn a_dead_neighbour_is_unreachable() {
+    let cluster = Cluster::new(&Setup { nodes: 1, ..Setup::default() });
+    for family in 0..2 {
+        let to = (address(family, 77, 99), POD_PORT).into();
+        assert_eq!(probe(&cluster.pod(0, 0).netns, to, 64), Err(ErrorKind::HostUnreachable), "{to}");
     }
 }
 

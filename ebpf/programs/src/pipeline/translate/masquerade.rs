@@ -2,7 +2,8 @@
 //! (ADR 222).
 
 use skep_abi::{
-    CONFIG_EGRESS, CONFIG_MASQUERADE, CT_CHAINED, CT_REPLY, CT_SNAT, CtKind, CtState, Metric, PROTO_TCP, PROTO_UDP,
+    CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_MASQUERADE, CT_CHAINED, CT_REPLY, CT_SNAT, CtKind, CtState, Metric,
+    PROTO_TCP, PROTO_UDP,
 };
 use skep_global::global;
 use skep_logic::{TCP_RST, TCP_SYN, Transport, is_tentative};
@@ -13,17 +14,18 @@ use crate::kernel::skb::Skb;
 use crate::kernel::socket::{has_listener, is_connected};
 use crate::maps::config;
 use crate::observe::event::note_decision;
-use crate::pipeline::route;
 use crate::pipeline::track::{self, Opener};
+use crate::pipeline::{deliver, route};
 use crate::step::{Step, drop_if};
-use crate::table::address::{find_egress, find_link, is_of_stack, remote_flags};
+use crate::table::address::{find_egress, find_link, is_of_stack, is_secondary, remote_flags};
 use crate::table::conntrack::{find_connection, generation, may_be_tracked, now};
 
 /// Gives a pod's packet the source address of its route. With `has_egress`, it gets the address in
 /// `cx.egress`.
 #[global]
 pub fn masquerade(skb: Skb, cx: &mut Context, has_egress: bool) -> Step {
-    if !has_egress && !cx.is_on(CONFIG_MASQUERADE) {
+    // On a bridge such as Docker's, netfilter sees replies first, and could not undo its DNAT.
+    if (!has_egress && !cx.is_on(CONFIG_MASQUERADE)) || (skb.was_for_host() && is_secondary(skb.ifindex())) {
         return Ok(());
     }
     drop_if(has_egress && cx.egress.addr.is_none(), Metric::DropNoGateway)?;
@@ -53,6 +55,34 @@ pub fn masquerade(skb: Skb, cx: &mut Context, has_egress: bool) -> Step {
     rewrite_packet(skb, cx)
 }
 
+/// Sends a pod's packet of a masqueraded connection past `host_egress`, which would look everything
+/// up again. Anything unusual is left to that program.
+#[global]
+pub fn masquerade_known(skb: Skb, cx: &mut Context) -> Step {
+    let is_usual = cx.flow.transport == Transport::Ports
+        && cx.remote == 0
+        && !cx.conn.is_reply()
+        && cx.ip.hops() > 1
+        && !cx.is_on(CONFIG_EGRESS | CONFIG_ENCRYPTED)
+        && route::find(skb, cx)
+        && !is_secondary(cx.route.fib.ifindex)
+        && is_unchanged(cx, cx.route.fib.ifindex)
+        && !(cx.flow.opens && is_contested(skb, cx));
+    if !is_usual {
+        return Ok(());
+    }
+    note_decision(skb, cx, Metric::PodToLink);
+    note_decision(skb, cx, Metric::MasqueradeForward);
+    rewrite_packet(skb, cx)?;
+    deliver::to_next_hop(skb, cx, true)
+}
+
+/// Whether the connection has last left through this interface, and the node still has its address.
+#[inline(always)]
+fn is_unchanged(cx: &Context, out: u32) -> bool {
+    cx.conn.with_row(|row| row.backend) == out && is_of_stack(&cx.conn.entry.to.src)
+}
+
 /// Whether the packet's connection is masqueraded, and can stay as it is. As in netfilter, a new
 /// address or route changes nothing, unless the route leads through another interface. `out` is the
 /// packet's interface, or 0 with an egress address.
@@ -61,7 +91,7 @@ fn is_current(skb: Skb, cx: &mut Context, out: u32) -> bool {
     if !cx.conn.is(CtKind::MASQUERADE) || (cx.flow.opens && is_contested(skb, cx)) {
         return false;
     }
-    if out != 0 && cx.conn.with_row(|row| row.backend) == out && is_of_stack(&cx.conn.entry.to.src) {
+    if out != 0 && is_unchanged(cx, out) {
         return true;
     }
     let is_same = (find_link(out, &mut cx.link) && cx.conn.entry.to.src == cx.link.addr(cx.ip.v4))

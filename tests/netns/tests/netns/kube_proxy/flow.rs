@@ -163,7 +163,7 @@ impl<'a> Player<'a> {
             Ok(_) => *renewed = began,
             // IPv4 reports a missing route once a second, and a namespace cannot change that.
             Err(error) if error.contains("UNREACH") && !option.starts_with("ttl") => {
-                std::thread::sleep(Duration::from_secs(1))
+                std::thread::sleep(Duration::from_secs(1));
             }
             Err(_) => {}
         }
