@@ -76,9 +76,26 @@ pub struct Config {
     pub ephemeral_ports: [u32; 2],
     /// A bit for the index of each secondary interface, modulo 64. Others need no lookup.
     pub secondary_links: u64,
+    /// The network and the mask of the node's pod CIDRs, IPv4 first; zeros if it has none.
+    pub pod_cidrs: [[Ip; 2]; 2],
+}
+
+/// Whether a thread's name, as in `/proc/PID/comm`, is that of one of Skep's daemons or of
+/// containerd. `start` has its first bytes, padded with zeros.
+#[inline(always)]
+pub const fn is_daemon_thread(start: [u8; 8]) -> bool {
+    matches!(&start, [b's', b'k', b'e', b'p', 0 | b':', ..] | b"skep-dns" | b"skep-pro" | b"containe")
 }
 
 impl Config {
+    /// Whether an address is in [`Config::pod_cidrs`]; `None` if there is none of its family.
+    #[inline(always)]
+    pub fn is_in_pod_cidr(&self, addr: &Ip, v4: bool) -> Option<bool> {
+        let [network, mask] = if v4 { &self.pod_cidrs[0] } else { &self.pod_cidrs[1] };
+        let matches = |word: usize| addr.words()[word] & mask.words()[word] == network.words()[word];
+        (mask.words()[0] != 0).then(|| matches(3) && matches(2) && matches(1) && matches(0))
+    }
+
     /// The directions in which policies select the node, as `EP_*` flags.
     #[inline(always)]
     pub const fn node_policy(&self) -> u32 {
@@ -104,8 +121,8 @@ pub struct Link {
     /// 1 if the interface is not in `--interface`. It then has no Services and no host firewall,
     /// and the host stack forwards between it and pods.
     pub is_secondary: u32,
-    /// Zero.
-    pub pad: u32,
+    /// 1 if it is a bridge with only veth ports. Even as a secondary one, it serves cluster IPs.
+    pub has_containers: u32,
 }
 
 impl Link {

@@ -147,6 +147,8 @@ pub const CT_SNAT: u8 = 1 << 1;
 pub const CT_CHAINED: u8 = 1 << 2;
 /// Flag of [`CtEntry::flags`]: replies are not tracked.
 pub const CT_ONE_WAY: u8 = 1 << 3;
+/// Flag of [`CtEntry::flags`]: the handshake was not seen, so the opener is a guess.
+pub const CT_PICKED_UP: u8 = 1 << 4;
 
 /// Value of `CT_INDEX`: one direction of a connection.
 #[repr(C)]
@@ -160,7 +162,7 @@ pub struct CtEntry {
     pub serial: u16,
     /// Why the connection is tracked.
     pub kind: CtKind,
-    /// [`CT_REPLY`], [`CT_SNAT`], [`CT_CHAINED`], [`CT_ONE_WAY`].
+    /// [`CT_REPLY`], [`CT_SNAT`], [`CT_CHAINED`], [`CT_ONE_WAY`], [`CT_PICKED_UP`].
     pub flags: u8,
     /// Id of the service; 0 is none.
     pub service: u32,

@@ -35,12 +35,12 @@ pub use capture::{Capture, PacketHeader, SNAP_LEN_MAX, Stage, TcProgram};
 pub use config::{
     CONFIG_CUSTOM_ROUTING, CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_FOLLOWED, CONFIG_FOREIGN,
     CONFIG_MASQUERADE, CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, CONFIG_WATCHED, Config, Link, NODE_OWN, NODE_POD,
-    NODE_SECONDARY,
+    NODE_SECONDARY, is_daemon_thread,
 };
 pub use conntrack::{
     CT_ALLOWED, CT_BY_SERVER, CT_CHAINED, CT_CHARGED, CT_COUNTED, CT_COUNTERS, CT_DENIED, CT_ENDED, CT_ONE_WAY,
-    CT_REPLY, CT_SNAT, CT_SWEEP_ROWS, CT_TICK_BITS, CtCounts, CtEntry, CtImport, CtKind, CtRow, CtState, CtStatus,
-    CtSweep, CtTimeouts, FragmentKey, FragmentPorts, Tuple, ZONE_NODE,
+    CT_PICKED_UP, CT_REPLY, CT_SNAT, CT_SWEEP_ROWS, CT_TICK_BITS, CtCounts, CtEntry, CtImport, CtKind, CtRow, CtState,
+    CtStatus, CtSweep, CtTimeouts, FragmentKey, FragmentPorts, Tuple, ZONE_NODE,
 };
 pub use domain::{RESOLVED_PATTERNS_MAX, Resolved, ResolvedKey};
 pub use endpoint::{Endpoint, Mac, PodNetns};
@@ -64,17 +64,18 @@ pub use net::{Be16, Ip4, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_
 pub use origin::{Origin, PARKING_PORT, SOCK_COUNTED, SockOrigin, UdpOriginKey};
 pub use policy::{
     ACTION_ACCEPT, ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCK_OF_NAMESPACES, BlockKey,
-    BlockPrefix, EP_EGRESS, EP_INGRESS, PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS, POLICY_BITS_PEER,
-    POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyEpoch, PolicyKey, PolicyPrefix, PolicyRow,
-    PolicyRule, SUBJECT_NODE, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT, TIER_NETWORK_POLICY, Versioned,
+    BlockPrefix, EP_EGRESS, EP_INGRESS, PEER_ANY_POD, PEER_ANYONE, PEER_OTHER_NODES, PEER_UNKNOWN_POD, POLICY_AUDIT,
+    POLICY_BITS, POLICY_BITS_PEER, POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyEpoch, PolicyKey,
+    PolicyPrefix, PolicyRow, PolicyRule, SUBJECT_NODE, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT, TIER_NETWORK_POLICY,
+    Versioned,
 };
 pub use route::{RouteKey, RoutePrefix};
 pub use sealed::Sealed;
 pub use service::{
     BACKEND_REFUSED, BACKEND_TERMINATING, BACKEND_UNANSWERED, BACKEND_UNREACHABLE, Backend, MaglevRow, SCOPE_EXTERNAL,
-    SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, SVC_EXTERNAL, SVC_LEAST_CONNECTIONS, SVC_MAGLEV, SVC_NODE_PORT,
-    SVC_REMOTE_ONLY, SVC_RESET, SVC_ROUND_ROBIN, SVC_SOURCE_HASH, SVC_SOURCES, SVC_TWO_SCOPES, Source, SourcePrefix,
-    Svc, SvcKey,
+    SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, SVC_EXTERNAL, SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SVC_MAGLEV,
+    SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_RESET, SVC_ROUND_ROBIN, SVC_SOURCE_HASH, SVC_SOURCES, SVC_TWO_SCOPES, Source,
+    SourcePrefix, Svc, SvcKey,
 };
 pub use stats::{LATENCY_BUCKETS, RuleKey, ServiceStats, latency_floor_us};
 
@@ -122,7 +123,7 @@ layout! {
     SockOrigin = 44,
     UdpOriginKey = 32,
     Origin = 24,
-    Config = 224,
+    Config = 288,
     Link = 56,
     RouteKey = 40,
     RoutePrefix = 44,

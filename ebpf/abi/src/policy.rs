@@ -13,6 +13,10 @@ pub const PEER_ANYONE: u32 = 0;
 pub const PEER_ANY_POD: u32 = 1;
 /// [`PolicyKey::subject`] of NodeNetworkPolicies: the node itself.
 pub const SUBJECT_NODE: u32 = 2;
+/// Peer of [`PolicyKey::peer`]: an address of a pod CIDR that has no identity (ADR 333).
+pub const PEER_UNKNOWN_POD: u32 = 4;
+/// Peer of [`PolicyKey::peer`]: the other nodes, at the host ports of denied pods (ADR 333).
+pub const PEER_OTHER_NODES: u32 = 5;
 
 /// Direction of [`PolicyKey::direction`]: connections to the subject.
 pub const POLICY_INGRESS: u8 = 0;

@@ -40,6 +40,9 @@ pub const SVC_SOURCE_HASH: u32 = 1 << 9;
 pub const SVC_ROUND_ROBIN: u32 = 1 << 10;
 /// Flag of [`Svc::flags`]: the less loaded of two backends is chosen, by `CONNECTIONS`.
 pub const SVC_LEAST_CONNECTIONS: u32 = 1 << 11;
+/// Flag of [`Svc::flags`]: the frontend is from `spec.externalIPs`. It does not apply to the
+/// daemons' connections, or to packets for a socket of the host.
+pub const SVC_EXTERNAL_IP: u32 = 1 << 12;
 
 /// Flag of [`Backend::flags`]: the backend is terminating and still serves. It comes after the
 /// active ones.

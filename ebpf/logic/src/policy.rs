@@ -1,9 +1,9 @@
 //! Network policy: whether the policy tables allow a connection.
 
 use skep_abi::{
-    ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCK_OF_NAMESPACES, BlockPrefix, EP_EGRESS, EP_INGRESS, Ip,
-    PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyPrefix, PolicyRow,
-    PolicyRule, RESOLVED_PATTERNS_MAX, SUBJECT_NODE, Tuple, ZONE_NODE,
+    ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCK_OF_NAMESPACES, BlockPrefix, EP_EGRESS,
+    EP_INGRESS, Ip, PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS, Peer,
+    PolicyPrefix, PolicyRow, PolicyRule, RESOLVED_PATTERNS_MAX, SUBJECT_NODE, Tuple, ZONE_NODE,
 };
 
 /// Evaluations of a flow that a commit may interrupt before its packet is dropped.
@@ -17,6 +17,9 @@ pub trait Policies: Sized {
     fn add_row(&self, search: &mut Search, peer: u32);
     /// Identity and namespace of the pod that has an address; zeros if there is none.
     fn peer(&self, addr: &Ip, search: &Search) -> Peer;
+    /// The peer id of an address without an identity: [`skep_abi::PEER_UNKNOWN_POD`],
+    /// [`skep_abi::PEER_OTHER_NODES`], or 0.
+    fn unidentified(&self, addr: &Ip) -> u32;
     /// The smallest address block for the search's `block`; 0 if there is none.
     fn block(&self, search: &Search) -> u32;
     /// Sets the search's `domains`, for the address that its pod connects to.
@@ -64,6 +67,10 @@ pub struct Search {
     pub is_open: bool,
     /// Input: whether the packet comes from the host stack. Only that may use the node's addresses.
     pub is_from_stack: bool,
+    /// Input: whether the opener is known only from sockets, which a pod controls.
+    pub is_guessed: bool,
+    /// Whether only a Deny of the tier Admin counts.
+    pub is_admin_only: bool,
     /// Whether the node's own policies decide, instead of the pods'.
     pub is_node: bool,
     /// Result: the verdict if the policies in audit mode were enforced.
@@ -95,15 +102,17 @@ pub enum Verdict {
 }
 
 /// The policies' verdict on a connection that the packet's source has opened, or with `Some(false)`
-/// its destination. If the opener is unknown, the policies must allow both directions.
+/// its destination. If the opener is unknown, the policies must allow both directions. If it is
+/// guessed, the tier Admin must not deny the other direction.
 #[inline(always)]
 pub fn evaluate<T: Policies>(tables: &T, tuple: &Tuple, opened: Option<bool>, search: &mut Search) -> Verdict {
     (search.row.bits, search.row.key.proto, search.is_node) = (POLICY_BITS, tuple.proto, tuple.zone == ZONE_NODE);
     for _ in 0..ATTEMPTS {
-        (search.version, search.audit) = (tables.version(), Verdict::Pass);
+        (search.version, search.audit, search.is_admin_only) = (tables.version(), Verdict::Pass, false);
         let mut verdict = tables.evaluate_direction(tuple, opened.unwrap_or(true), search);
-        if verdict == Verdict::Pass && opened.is_none() {
-            verdict = tables.evaluate_direction(tuple, false, search);
+        if verdict == Verdict::Pass && (opened.is_none() || search.is_guessed) {
+            search.is_admin_only = opened.is_some();
+            verdict = tables.evaluate_direction(tuple, opened == Some(false), search);
         }
         // After a commit, the daemon deletes entries that the older version needs.
         if tables.version() == search.version {
@@ -151,11 +160,14 @@ fn passes<T: Policies>(tables: &T, search: &mut Search, direction: u8, own: &Ip,
 /// address blocks and its domain names.
 #[inline(always)]
 pub fn allows<T: Policies>(tables: &T, search: &mut Search, own: &Ip, other: &Ip) -> bool {
-    let subject = if search.is_node { SUBJECT_NODE } else { tables.peer(own, search).identity };
-    (search.row.key.subject, search.found) = (subject, PolicyRow::default());
+    let subject = if search.is_node { Peer { identity: SUBJECT_NODE, namespace: 0 } } else { tables.peer(own, search) };
+    (search.row.key.subject, search.block.key.owner) = (subject.identity, subject.namespace);
+    search.found = PolicyRow::default();
     let peer = tables.peer(other, search);
     if peer.identity != 0 {
         [PEER_ANY_POD, peer.namespace, peer.identity].into_iter().for_each(|id| tables.add_row(search, id));
+    } else {
+        add_peer(tables, search, tables.unidentified(other));
     }
     tables.add_row(search, PEER_ANYONE);
     (search.block.bits, search.block.key.addr) = (BLOCK_BITS_OWNER + 128, *other);
@@ -166,6 +178,9 @@ pub fn allows<T: Policies>(tables: &T, search: &mut Search, own: &Ip, other: &Ip
         for index in 0..RESOLVED_PATTERNS_MAX {
             add_peer(tables, search, search.domains[index]);
         }
+    }
+    if search.is_admin_only && search.found.admin.action() != ACTION_DENY {
+        return true;
     }
     if search.found.admin.action() == ACTION_PASS {
         tables.count_hit(search.found.admin, search.row.key.direction);

@@ -32,6 +32,13 @@ pub struct HostPort {
     pub protocol: String,
 }
 
+impl PortName {
+    /// Whether the port is a pod's, and not a Service's.
+    pub fn is_host_port(&self) -> bool {
+        self.service.name.starts_with(OWNER_PREFIX)
+    }
+}
+
 /// Name of a pod's host ports among the Services.
 pub(crate) fn owner(pod: &ObjectName) -> ObjectName {
     ObjectName::new(&pod.namespace, format!("{OWNER_PREFIX}{}", pod.name))

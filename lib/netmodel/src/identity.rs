@@ -1,6 +1,6 @@
 //! Security identities: numeric IDs for pods that policies cannot tell apart.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -16,6 +16,10 @@ pub const ANY_POD: u32 = 1;
 pub const NODE: u32 = 2;
 /// The rule for the node's failsafe ports.
 pub(crate) const FAILSAFE: u32 = 3;
+/// Every address of a pod CIDR that has no identity. It matches every Deny for pods (ADR 333).
+pub(crate) const UNKNOWN_POD: u32 = 4;
+/// The addresses of other nodes, for the host ports of denied pods.
+pub(crate) const OTHER_NODES: u32 = 5;
 /// Lower ids are reserved.
 const ID_MIN: u32 = 16;
 
@@ -29,6 +33,8 @@ pub(crate) struct Identity {
     pub(crate) labels: Labels,
     /// Port numbers by name and protocol, because rules may use the names of a pod's ports.
     pub(crate) ports: BTreeMap<(String, u8), u16>,
+    /// The protocol, number and container port of each host port.
+    pub(crate) host_ports: BTreeSet<(u8, u16, u16)>,
 }
 
 impl Identity {
@@ -37,16 +43,21 @@ impl Identity {
         let sidecar = |one: &&Container| one.restart_policy.as_deref() == Some("Always");
         let sidecars = spec.into_iter().flat_map(|spec| spec.init_containers.iter().flatten()).filter(sidecar);
         let containers = spec.into_iter().flat_map(|spec| spec.containers.iter()).chain(sidecars);
-        let mut ports = BTreeMap::new();
+        let (mut ports, mut host_ports) = (BTreeMap::new(), BTreeSet::new());
         for port in containers.flat_map(|one| one.ports.iter().flatten()) {
             let number = u16::try_from(port.container_port).ok();
             let proto = proto_number(port.protocol.as_deref());
             if let (Some(name), Some(number), Some(proto)) = (&port.name, number, proto) {
                 ports.entry((name.clone(), proto)).or_insert(number);
             }
+            if let (Some(Ok(host @ 1..)), Some(number), Some(proto)) =
+                (port.host_port.map(u16::try_from), number, proto)
+            {
+                host_ports.insert((proto, host, number));
+            }
         }
         let labels = pod.metadata.labels.clone().unwrap_or_default();
-        Self { namespace: namespace.to_owned(), labels, ports }
+        Self { namespace: namespace.to_owned(), labels, ports, host_ports }
     }
 }
 
@@ -57,6 +68,7 @@ impl fmt::Display for Identity {
             write!(f, "{}{key}={value}", if index == 0 { "" } else { "," })?;
         }
         f.write_str("}")?;
+        self.host_ports.iter().try_for_each(|(proto, host, number)| write!(f, " host:{host}={number}/{proto}"))?;
         self.ports.iter().try_for_each(|((name, proto), number)| write!(f, " {name}={number}/{proto}"))
     }
 }

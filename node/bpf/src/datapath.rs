@@ -197,6 +197,8 @@ impl Datapath {
     pub fn sync_remotes(&self, specs: &[RemoteSpec]) -> Result<usize, Error> {
         let ops = self.with_growth(|state, inspector| {
             state.remotes = Some(specs.to_vec());
+            state.config.pod_cidrs = remote::own_pod_cidrs(&state.config, specs);
+            inspector.maps.config.put(&0, &state.config)?;
             remote::sync(&inspector.maps, specs)
         })?;
         self.complete(TableSet::Remotes)?;
@@ -543,6 +545,7 @@ fn write_config(inspector: &Inspector, options: &Options, attach_points: &Attach
         node_v4: first(&options.addresses, true),
         node_v6: first(&options.addresses, false),
         secondary_links: held.secondary_links,
+        pod_cidrs: held.pod_cidrs,
         route_mtu_min: held.route_mtu_min,
         ct_rows: MappedRows::<CtRow>::open(&inspector.pins, &CONNTRACK, false)?.len(),
         ct_timeouts: options.timeouts.0,

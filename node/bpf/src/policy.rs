@@ -9,8 +9,9 @@ use std::time::Instant;
 
 use skep_abi::{
     ACTION_DENY, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCK_OF_NAMESPACES, Be16, BlockKey, BlockPrefix, EP_EGRESS,
-    EP_INGRESS, Endpoint, Ip, Metric, NAME_POLICY, Name, NameKey, PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS,
-    POLICY_EGRESS, POLICY_INGRESS, PolicyEpoch, PolicyKey, PolicyPrefix, PolicyRow, PolicyRule, SUBJECT_NODE,
+    EP_INGRESS, Endpoint, Ip, Metric, NAME_POLICY, NODE_OWN, Name, NameKey, PEER_ANY_POD, PEER_ANYONE,
+    PEER_OTHER_NODES, PEER_UNKNOWN_POD, POLICY_AUDIT, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS, PolicyEpoch,
+    PolicyKey, PolicyPrefix, PolicyRow, PolicyRule, REMOTE_NODE, REMOTE_PODS, SUBJECT_NODE,
 };
 use skep_netmodel::{PolicyDelta, PolicyState, ServiceSpec};
 use skep_tables::{
@@ -167,7 +168,12 @@ impl Inspector {
         };
         let peer = maps.identities.get_at(&addr, version)?;
         let mut peers = BTreeSet::from([PEER_ANYONE, peer.namespace, peer.identity, block(BLOCK_OF_NAMESPACES)?]);
-        peers.extend((peer.identity != 0).then_some(PEER_ANY_POD));
+        peers.insert(match maps.remote_flags(addr)? & (REMOTE_PODS | REMOTE_NODE) {
+            _ if peer.identity != 0 => PEER_ANY_POD,
+            REMOTE_PODS => PEER_UNKNOWN_POD,
+            REMOTE_NODE if maps.node_addresses.get(&addr)? != Some(NODE_OWN) => PEER_OTHER_NODES,
+            _ => PEER_ANYONE,
+        });
         if is_node || direction & POLICY_EGRESS != 0 {
             peers.insert(block(BLOCK_OF_CLUSTER)?);
             peers.extend(self.resolved_by(own, addr)?.into_iter().flat_map(|value| value.patterns_at(now_s())));

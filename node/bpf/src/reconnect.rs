@@ -10,7 +10,7 @@ use std::net::UdpSocket;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::{fs, io};
 
-use skep_abi::{Be16, Ip, NODE_OWN, PARKING_PORT, PROTO_UDP, SCOPE_EXTERNAL, SvcKey};
+use skep_abi::{Be16, Ip, NODE_OWN, PARKING_PORT, PROTO_UDP, SCOPE_EXTERNAL, SvcKey, is_daemon_thread};
 
 use crate::error::Context as _;
 use crate::sockets::{UdpSocketId, connected_udp};
@@ -58,6 +58,10 @@ pub fn reconnect_udp_sockets(sockets: &[UdpSocketId]) -> Result<usize, Error> {
         if cookies.is_empty() {
             break;
         }
+        // A call from this thread would apply external IPs to the daemon's socket.
+        if is_daemon(pid) {
+            continue;
+        }
         // The process may have ended.
         for fd in numbered_entries(&format!("/proc/{pid}/fd")).into_iter().flatten() {
             let Some((inode, &cookie)) = socket_inode(pid, fd).and_then(|inode| Some((inode, cookies.get(&inode)?)))
@@ -74,6 +78,11 @@ pub fn reconnect_udp_sockets(sockets: &[UdpSocketId]) -> Result<usize, Error> {
         }
     }
     Ok(reconnected)
+}
+
+fn is_daemon(pid: i32) -> bool {
+    let name = fs::read(format!("/proc/{pid}/comm")).unwrap_or_default();
+    is_daemon_thread(std::array::from_fn(|at| name.trim_ascii_end().get(at).copied().unwrap_or(0)))
 }
 
 /// The names in a directory that are numbers.

@@ -3,8 +3,10 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use skep_abi::{IPCACHE, Ip, NAME_NODE, Name, NameKey, PrefixKey, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL, Remote};
-use skep_netmodel::RemoteSpec;
+use skep_abi::{
+    Config, IPCACHE, Ip, NAME_NODE, Name, NameKey, PrefixKey, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL, Remote,
+};
+use skep_netmodel::{RemoteKind, RemoteSpec};
 use skep_tables::{Difference, RemoteDump, Show as _, plan_remotes};
 
 use crate::Error;
@@ -72,6 +74,26 @@ pub(crate) fn sync(maps: &Maps, specs: &[RemoteSpec]) -> Result<usize, Error> {
         maps.names.delete(&NameKey { kind: NAME_NODE, id })?;
     }
     Ok(plan.remotes.len() + plan.removed.len())
+}
+
+/// The value of [`Config::pod_cidrs`].
+pub(crate) fn own_pod_cidrs(config: &Config, specs: &[RemoteSpec]) -> [[Ip; 2]; 2] {
+    let is_own = |node: IpAddr| [config.node_v4, config.node_v6].contains(&node.into());
+    let name = specs.iter().find(|spec| spec.kind == RemoteKind::Node && is_own(spec.prefix.addr())).map(|it| &it.name);
+    let mut cidrs = [[Ip::NONE; 2]; 2];
+    for spec in specs.iter().filter(|spec| spec.kind == RemoteKind::Pods && Some(&spec.name) == name) {
+        let host_bits = spec.prefix.max_prefix_len() - spec.prefix.prefix_len();
+        let mask = Ip(u128::MAX.unbounded_shl(host_bits.into()).to_be_bytes());
+        cidrs[usize::from(spec.prefix.addr().is_ipv6())] = [spec.prefix.network().into(), mask];
+    }
+    cidrs
+}
+
+impl Maps {
+    /// The `REMOTE_*` flags of an address.
+    pub(crate) fn remote_flags(&self, addr: Ip) -> Result<u32, Error> {
+        Ok(self.ipcache.get(&PrefixKey { bits: 128, addr })?.map_or(0, |remote| remote.flags))
+    }
 }
 
 impl Inspector {

@@ -22,6 +22,8 @@ pub struct LinkSpec {
     pub is_veth: bool,
     /// Whether it has no Services and no host firewall.
     pub is_secondary: bool,
+    /// Whether it is a bridge whose ports are all veths.
+    pub has_containers: bool,
 }
 
 /// Attaches the programs of all interfaces. Continues after an error, and returns the first.
@@ -92,6 +94,6 @@ pub(crate) fn row(config: &Config, link: &LinkSpec) -> Link {
         v6: name(config.node_v6, false),
         gateway_v6,
         is_secondary: link.is_secondary.into(),
-        pad: 0,
+        has_containers: link.has_containers.into(),
     }
 }

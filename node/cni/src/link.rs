@@ -64,7 +64,10 @@ pub(crate) struct Link {
     pub(crate) mac: Option<Mac>,
     /// Whether its packets have an Ethernet header, or no link-layer header at all.
     pub(crate) has_known_header: bool,
-    pub(crate) is_veth: bool,
+    /// The type, as `ip link add` names it.
+    pub(crate) kind: Option<String>,
+    /// The bridge or bond whose port it is.
+    pub(crate) controller: Option<u32>,
     /// Whether it is up, and no port of a bridge or a bond.
     pub(crate) may_have_routes: bool,
 }
@@ -395,7 +398,8 @@ fn decode_link(message: &LinkMessage) -> Link {
         gso: GsoMax::default(),
         mac: None,
         has_known_header,
-        is_veth: kind.as_deref() == Some("veth"),
+        kind,
+        controller: None,
         may_have_routes: message.header.flags.contains(LinkFlags::Up),
     };
     for attribute in &message.attributes {
@@ -404,7 +408,7 @@ fn decode_link(message: &LinkMessage) -> Link {
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             LinkAttribute::GsoMaxSize(size) => link.gso.v6 = *size,
             LinkAttribute::GsoIpv4MaxSize(size) => link.gso.v4 = *size,
-            LinkAttribute::Controller(_) => link.may_have_routes = false,
+            LinkAttribute::Controller(index) => (link.controller, link.may_have_routes) = (Some(*index), false),
             LinkAttribute::Address(bytes) => link.mac = bytes.as_slice().try_into().ok().map(Mac),
             _ => {}
         }

@@ -49,6 +49,8 @@ pub struct Uplink {
     pub is_veth: bool,
     /// Whether it is not among the given names.
     pub is_secondary: bool,
+    /// Whether it is a bridge whose ports are all veths.
+    pub has_containers: bool,
 }
 
 /// Watches interfaces and routes. Two tasks: one receives the kernel's events, the other reads the
@@ -173,18 +175,22 @@ async fn observe(links: &Links, names: &[String], ignored: &mut BTreeSet<u32>) -
         all.extend(links.get(name).await?.map(|link| (Link { name: name.clone(), ..link }, false)));
     }
     let mut others = links.list().await?;
+    let shared: BTreeSet<_> =
+        others.iter().filter(|port| port.kind.as_deref() != Some("veth")).filter_map(|port| port.controller).collect();
     others.retain(|link| !is_internal(&link.name) && all.iter().all(|(named, _)| named.index != link.index));
     all.extend(others.into_iter().map(|link| (link, true)));
     ignored.retain(|index| all.iter().any(|(link, _)| link.index == *index));
     let mut uplinks = Vec::new();
-    for (Link { name, index, may_have_routes, has_known_header, is_veth, .. }, is_secondary) in all {
+    for (Link { name, index, may_have_routes, has_known_header, kind, .. }, is_secondary) in all {
         let addresses = links.addresses_beyond(index).await?;
         if is_secondary && addresses.is_empty() && !(may_have_routes && has_known_header) {
             continue;
         }
         if has_known_header {
             let gateway_v6 = links.gateway_v6(index).await?;
-            uplinks.push(Uplink { name, index, addresses, gateway_v6, is_veth, is_secondary });
+            let [is_veth, is_bridge] = ["veth", "bridge"].map(|it| kind.as_deref() == Some(it));
+            let has_containers = is_bridge && !shared.contains(&index);
+            uplinks.push(Uplink { name, index, addresses, gateway_v6, is_veth, is_secondary, has_containers });
         } else if ignored.insert(index) {
             tracing::warn!(
                 name,

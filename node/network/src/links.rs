@@ -147,8 +147,8 @@ impl Links {
 
     fn specs(&self, links: &[Uplink]) -> Vec<LinkSpec> {
         let spec = |link: &Uplink| {
-            let Uplink { index: ifindex, gateway_v6, is_veth, is_secondary, .. } = *link;
-            LinkSpec { ifindex, addresses: link.addresses.clone(), gateway_v6, is_veth, is_secondary }
+            let Uplink { index: ifindex, gateway_v6, is_veth, is_secondary, has_containers, .. } = *link;
+            LinkSpec { ifindex, addresses: link.addresses.clone(), gateway_v6, is_veth, is_secondary, has_containers }
         };
         links.iter().filter(|link| self.has_pods || !link.is_secondary).map(spec).collect()
     }

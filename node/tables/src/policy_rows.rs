@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use serde::Serialize;
 use skep_abi::{
     ACTION_ACCEPT, ACTION_PASS, BLOCK_BITS_OWNER, BlockPrefix, EP_EGRESS, EP_INGRESS, Ip, PEER_ANY_POD, PEER_ANYONE,
-    POLICY_AUDIT, POLICY_BITS_PEER, POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, PolicyPrefix, PolicyRow,
-    PolicyRule, RuleKey, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT,
+    PEER_OTHER_NODES, PEER_UNKNOWN_POD, POLICY_AUDIT, POLICY_BITS_PEER, POLICY_BITS_PROTO, POLICY_EGRESS,
+    POLICY_INGRESS, PolicyPrefix, PolicyRow, PolicyRule, RuleKey, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT,
 };
 use skep_netmodel::{Enforcement, Ports};
 
@@ -147,6 +147,8 @@ fn text(names: &BTreeMap<u32, String>, id: u32) -> String {
     match id {
         PEER_ANYONE => "anyone".to_owned(),
         PEER_ANY_POD => "any pod".to_owned(),
+        PEER_UNKNOWN_POD => "unknown pods".to_owned(),
+        PEER_OTHER_NODES => "host ports of other nodes".to_owned(),
         id => names.get(&id).cloned().unwrap_or_else(|| format!("?{id}")),
     }
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use skep_abi::{
     BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_EXTERNAL, SCOPE_INTERNAL,
-    SOURCES, SVC, SVC_DSR, SVC_EXTERNAL, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_RESET, SVC_SOURCES, SVC_TWO_SCOPES,
-    Source, SourcePrefix, Svc, SvcKey,
+    SOURCES, SVC, SVC_DSR, SVC_EXTERNAL, SVC_EXTERNAL_IP, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_RESET, SVC_SOURCES,
+    SVC_TWO_SCOPES, Source, SourcePrefix, Svc, SvcKey,
 };
 use skep_netmodel::{Change, FrontendAddress, Protocol, Scope, ServiceSpec};
 
@@ -365,7 +365,7 @@ fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, u32)> + '_ {
     spec.frontends.iter().map(move |frontend| {
         let (addr, flags) = match frontend.address {
             FrontendAddress::Ip(ip) => (ip.into(), 0),
-            FrontendAddress::External(ip) => (ip.into(), external),
+            FrontendAddress::External(ip) => (ip.into(), external | flag(!spec.name.is_host_port(), SVC_EXTERNAL_IP)),
             FrontendAddress::Balancer(ip) => (ip.into(), external | closed),
             FrontendAddress::Node => (if spec.name.v6 { Ip::NONE } else { Ip::ANY_V4 }, SVC_NODE_PORT),
         };

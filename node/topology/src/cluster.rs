@@ -452,6 +452,7 @@ fn serve_links(datapath: &Datapath, netns: &Netns, links: &[Uplink]) -> Result<(
         gateway_v6: link.gateway_v6,
         is_veth: link.is_veth,
         is_secondary: link.is_secondary,
+        has_containers: link.has_containers,
     };
     let specs: Vec<LinkSpec> = links.iter().map(spec).collect();
     Ok(netns.enter(|| datapath.sync_links(&specs))??)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read as _};
-use std::net::{Ipv4Addr, SocketAddrV4, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
 use std::os::fd::{AsRawFd as _, FromRawFd as _};
 use std::time::{Duration, Instant};
 
@@ -13,11 +13,11 @@ const WITHIN: Duration = Duration::from_secs(30);
 
 /// A connection to try.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Try {
+pub struct Try<T = SocketAddrV4> {
     /// The client.
     pub from: Ipv4Addr,
     /// The server.
-    pub to: SocketAddrV4,
+    pub to: T,
     /// Whether to use UDP instead of TCP.
     pub udp: bool,
 }
@@ -32,21 +32,21 @@ enum Socket {
 ///
 /// # Panics
 /// The kernel rejects a socket.
-pub fn try_all(
+pub fn try_all<T: Copy + Ord + Send + Sync + Into<SocketAddr>>(
     parties: &BTreeMap<Ipv4Addr, &Netns>,
-    tries: &[Try],
-    expected: impl Fn(&Try) -> bool,
+    tries: &[Try<T>],
+    expected: impl Fn(&Try<T>) -> bool,
     drops: impl Fn() -> u64,
-) -> BTreeMap<Try, bool> {
+) -> BTreeMap<Try<T>, bool> {
     let before = drops();
-    let mut open: Vec<(Try, Socket)> = Vec::new();
+    let mut open: Vec<(Try<T>, Socket)> = Vec::new();
     for (address, netns) in parties {
         let own = tries.iter().filter(|one| one.from == *address);
         let sockets = netns.enter(|| own.map(|one| (*one, start(one))).collect::<Vec<_>>()).expect("enter a party");
         open.extend(sockets);
     }
     let denied = tries.iter().filter(|one| !expected(one)).count() as u64;
-    let mut reached: BTreeMap<Try, bool> = tries.iter().map(|one| (*one, false)).collect();
+    let mut reached: BTreeMap<Try<T>, bool> = tries.iter().map(|one| (*one, false)).collect();
     let began = Instant::now();
     loop {
         open.retain_mut(|(one, socket)| {
@@ -65,22 +65,23 @@ pub fn try_all(
     }
 }
 
-fn start(one: &Try) -> Socket {
+fn start<T: Copy + Into<SocketAddr>>(one: &Try<T>) -> Socket {
+    let to = one.to.into();
     if one.udp {
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("bind");
+        let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).expect("bind");
         socket.set_nonblocking(true).expect("not block");
-        let _ = socket.send_to(b"who", one.to);
+        let _ = socket.send_to(b"who", to);
         return Socket::Udp(socket);
     }
     // SAFETY: the call takes no pointer; the descriptor is owned from here on.
     let socket = unsafe {
         TcpStream::from_raw_fd(libc::socket(
-            libc::AF_INET,
+            if to.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 },
             libc::SOCK_STREAM | libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC,
             0,
         ))
     };
-    let to = nix::sys::socket::SockaddrIn::from(one.to);
+    let to = nix::sys::socket::SockaddrStorage::from(to);
     let _ = nix::sys::socket::connect(socket.as_raw_fd(), &to);
     Socket::Tcp(socket)
 }

@@ -129,6 +129,7 @@ impl World {
                 gateway_v6: None,
                 is_veth: true,
                 is_secondary: false,
+                has_containers: false,
             }])?)
         };
         self.node.enter(serve)??;

@@ -43,6 +43,10 @@ impl Policies for Node {
         }
     }
 
+    fn unidentified(&self, _: &Ip) -> u32 {
+        0
+    }
+
     fn block(&self, search: &Search) -> u32 {
         if search.block.key.addr == Ip::from(A) { 70 } else { 0 }
     }

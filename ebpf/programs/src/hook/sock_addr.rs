@@ -3,14 +3,17 @@
 use aya_ebpf::{
     EbpfContext as _,
     bindings::bpf_sock_addr,
-    helpers::{bpf_get_current_ancestor_cgroup_id, bpf_get_netns_cookie, bpf_get_socket_cookie, bpf_set_retval},
+    helpers::{
+        bpf_get_current_ancestor_cgroup_id, bpf_get_current_comm, bpf_get_netns_cookie, bpf_get_socket_cookie,
+        bpf_set_retval,
+    },
     programs::SockAddrContext,
 };
 use aya_log_ebpf::info;
 use skep_abi::{
     Be16, CONFIG_DEBUG, CONFIG_FOLLOWED, CONFIG_WATCHED, FLOW_DECIDED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip,
     Ip4, Metric, Origin, PARKING_PORT, PROTO_TCP, PROTO_UDP, REASON_UNKNOWN_PORT, SCOPE_EXTERNAL, SOCK_COUNTED,
-    SVC_LEAST_CONNECTIONS, SockOrigin, SvcKey, UdpOriginKey,
+    SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SockOrigin, SvcKey, UdpOriginKey, is_daemon_thread,
 };
 use skep_global::global;
 use skep_logic::{Previous, Selected, Selection, find, is_hashed, is_service_address, pick, socket_hash};
@@ -19,6 +22,7 @@ use crate::hook::sock_ops::now_us;
 use crate::maps::{POD_NETNS, SOCK_ORIGIN, SealedMap as _, UDP_ORIGIN, config, count, is_on};
 use crate::observe::event::report_and_keep;
 use crate::observe::stats::{FLOW, REFUSED, add_stat};
+use crate::table::address::is_node;
 use crate::table::service::Services;
 
 const TRANSLATED: u32 = Metric::Connect as u32;
@@ -456,13 +460,21 @@ struct FoundService {
 fn find_called_service(ctx: *mut bpf_sock_addr, dst: &Destination, found: &mut FoundService) -> Lookup {
     // SAFETY: the helper reads the context that it is given.
     let is_host = |config: &skep_abi::Config| unsafe { bpf_get_netns_cookie(ctx.cast()) } == config.netns_cookie;
-    let is_on_host = dst.addr.is_loopback() && config().is_some_and(is_host);
+    let is_on_host = config().is_some_and(is_host);
     let services = Services { is_inside: true, is_on_host, ..Services::OUTSIDE };
     found.key = SvcKey { addr: dst.addr, port: dst.port, proto: dst.proto, scope: SCOPE_EXTERNAL };
     if find(&services, &mut found.key, &mut found.picked.frontend) {
-        return Lookup::Backend;
+        // The addresses of nodes need a permission of their own, and Ingresses use them.
+        let is_exempt = found.picked.frontend.flags & SVC_EXTERNAL_IP != 0 && is_daemon() && !is_node(&dst.addr);
+        return if is_exempt { Lookup::NotService } else { Lookup::Backend };
     }
     if is_service_address(&services, dst.addr) { Lookup::OtherPort } else { Lookup::NotService }
+}
+
+/// Whether a daemon makes the call. Another process gains nothing by taking a daemon's name.
+#[global]
+fn is_daemon() -> bool {
+    bpf_get_current_comm().is_ok_and(|name| name.first_chunk().is_some_and(|start| is_daemon_thread(*start)))
 }
 
 /// Chooses a backend of the service: the one in `picked` while it is listed, or by the affinity of

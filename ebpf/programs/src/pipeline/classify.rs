@@ -32,19 +32,26 @@ pub fn from_pod(skb: Skb, cx: &mut Context) -> Step {
     Ok(())
 }
 
-/// A packet on an external interface must not have the address of a local pod or, in tunnel mode,
-/// of any pod. With encryption, nodes too reach pods only through the tunnel.
+/// A packet on an external interface must not have an address of the node's pod CIDRs or, in
+/// tunnel mode, of any. With encryption, nodes too reach pods only through the tunnel.
 #[inline(always)]
 pub fn from_link(skb: Skb, cx: &mut Context) -> Step {
     find_endpoint(&cx.ip.dst, &mut cx.dst);
     let is_spoofed = if cx.overlay == 0 || cx.is_on(CONFIG_MIXED_ROUTING) {
-        find_endpoint(&cx.ip.src, &mut cx.src)
+        is_of_local_pods(cx)
     } else {
         let nodes = if cx.is_on(CONFIG_ENCRYPTED) && cx.is_to_pod() { REMOTE_NODE } else { 0 };
         // `skep net explain` cannot make outer headers, so it runs this for the tunnel too.
         skb.ifindex() != cx.overlay && remote_flags(&cx.ip.src) & (REMOTE_PODS | nodes) != 0
     };
     drop_if(is_spoofed, Metric::DropPodSource)
+}
+
+/// A node learns its CIDRs from the API, so pods may be attached before.
+#[global]
+fn is_of_local_pods(cx: &mut Context) -> bool {
+    let is_in_cidr = config().and_then(|config| config.is_in_pod_cidr(&cx.ip.src, cx.ip.v4));
+    is_in_cidr.unwrap_or_else(|| find_endpoint(&cx.ip.src, &mut cx.src))
 }
 
 /// A node may send a packet through the tunnel if it has the source address, or if that is outside

@@ -1,7 +1,8 @@
 //! Stage 3: finds and updates the packet's connection. Later stages add connections through it.
 
 use skep_abi::{
-    Be16, CT_CHAINED, CT_COUNTERS, CT_SNAT, CtKind, Metric, PROTO_TCP, PROTO_UDP, REMOTE_PODS, TcProgram, Tuple,
+    Be16, CT_CHAINED, CT_COUNTERS, CT_PICKED_UP, CT_SNAT, CtKind, Metric, PROTO_TCP, PROTO_UDP, REMOTE_PODS, TcProgram,
+    Tuple,
 };
 use skep_global::global;
 use skep_logic::{
@@ -103,7 +104,8 @@ pub fn prepare(skb: Skb, cx: &mut Context, kind: u8, is_reply: bool) {
     let ifindex = if cx.is_inbound() && from & REMOTE_PODS == 0 { skb.ifindex() } else { 0 };
     let entry = &mut cx.conn.entry;
     entry.to.set(&cx.new.original);
-    (entry.kind, entry.flags, entry.service, entry.ifindex) = (CtKind(kind), 0, 0, ifindex);
+    let flags = if kind == CtKind::PLAIN.0 && cx.flow.is_midstream() { CT_PICKED_UP } else { 0 };
+    (entry.kind, entry.flags, entry.service, entry.ifindex) = (CtKind(kind), flags, 0, ifindex);
 }
 
 /// Charges a pod and its namespace for their connections. Other senders are too many, so each of

@@ -2,13 +2,15 @@
 
 use aya_ebpf::bindings::BPF_NOEXIST;
 use aya_ebpf::btf_maps::lpm_trie::Key;
-use skep_abi::{Ip, Peer, PolicyRule, ResolvedKey, RuleKey, Tuple};
+use skep_abi::{
+    Ip, PEER_OTHER_NODES, PEER_UNKNOWN_POD, Peer, PolicyRule, REMOTE_NODE, REMOTE_PODS, ResolvedKey, RuleKey, Tuple,
+};
 use skep_global::global;
 use skep_logic::{Policies, Search, Verdict, allows, evaluate_direction};
 
 use crate::kernel::coarse_ns;
 use crate::maps::{BLOCKS, IDENTITIES, POLICY, POLICY_HITS, POLICY_VERSION, RESOLVED, SealedMap as _};
-use crate::table::address::is_node;
+use crate::table::address::{is_node, remote_flags};
 
 /// The node's policy tables.
 pub struct Rules;
@@ -28,6 +30,15 @@ impl Policies for Rules {
     #[inline(always)]
     fn peer(&self, addr: &Ip, search: &Search) -> Peer {
         peer(addr, search.version)
+    }
+
+    #[inline(always)]
+    fn unidentified(&self, addr: &Ip) -> u32 {
+        match remote_flags(addr) & (REMOTE_PODS | REMOTE_NODE) {
+            REMOTE_PODS => PEER_UNKNOWN_POD,
+            REMOTE_NODE if !is_node(addr) => PEER_OTHER_NODES,
+            _ => 0,
+        }
     }
 
     #[inline(always)]

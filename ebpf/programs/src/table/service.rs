@@ -2,13 +2,15 @@
 
 use aya_ebpf::cty::c_void;
 use aya_ebpf::helpers::bpf_loop;
-use skep_abi::{Affinity, AffinityKey, Backend, BackendKey, Be16, Ip, MaglevRow, SCOPE_EXTERNAL, Svc, SvcKey};
+use skep_abi::{
+    Affinity, AffinityKey, Backend, BackendKey, Be16, Ip, MaglevRow, REMOTE_NODE, SCOPE_EXTERNAL, Svc, SvcKey,
+};
 use skep_global::global;
 use skep_logic::{Previous, Selected, Selection, Tables, find, find_previous, is_same, less_loaded, place, select};
 
 use crate::kernel::{now_ns, random};
 use crate::maps::{AFFINITY, BACKENDS, CONNECTIONS, MAGLEV, SVC, SealedMap as _, config};
-use crate::table::address::is_node;
+use crate::table::address::{is_node, remote_flags};
 use crate::table::backend::next_turn;
 
 /// The tables as a client sees them.
@@ -54,7 +56,11 @@ impl Tables for Services {
 
     #[inline(always)]
     fn is_node_address(&self, addr: &Ip) -> bool {
-        if addr.is_loopback() { self.is_on_host } else { is_node(addr) }
+        if addr.is_loopback() {
+            return self.is_on_host;
+        }
+        // A pod's own node translates all node ports, so that policies see both pods (ADR 333).
+        is_node(addr) || (self.is_inside && !self.is_on_host && remote_flags(addr) & REMOTE_NODE != 0)
     }
 
     #[inline(always)]

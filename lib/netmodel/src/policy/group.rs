@@ -15,6 +15,7 @@ use crate::selector::Selector;
 pub(crate) enum Peer {
     Anyone,
     AnyPod,
+    UnknownPod,
     Group(GroupKey),
 }
 
@@ -66,7 +67,7 @@ impl Peer {
             Self::Anyone | Self::AnyPod => pods(Scope::Selected(Selector::default())),
             Self::Group(GroupKey::Namespace(name)) => pods(Scope::Own(name.clone())),
             Self::Group(GroupKey::Namespaces(selector)) => pods(Scope::Selected(selector.clone())),
-            Self::Group(GroupKey::Pods { .. }) => Some(self.clone()),
+            Self::UnknownPod | Self::Group(GroupKey::Pods { .. }) => Some(self.clone()),
             Self::Group(GroupKey::Block { .. } | GroupKey::Domain(_)) => None,
         }
     }

@@ -3,6 +3,7 @@
 pub(super) mod admit;
 mod compile;
 mod group;
+mod host_port;
 mod pod;
 mod relist;
 
@@ -37,6 +38,8 @@ pub struct PolicyModel {
     pods: BTreeMap<ObjectName, PodEntry>,
     identities: BTreeMap<u32, IdentityEntry>,
     identity_ids: BTreeMap<Arc<Identity>, u32>,
+    /// The identities that have host ports.
+    with_host_ports: BTreeSet<u32>,
     /// Pods that claim an address. The last one owns it.
     owners: BTreeMap<IpAddr, Vec<ObjectName>>,
     /// Pods of this node by address, from the node's own network.
@@ -126,6 +129,7 @@ impl PolicyModel {
             pods: BTreeMap::new(),
             identities: BTreeMap::new(),
             identity_ids: BTreeMap::new(),
+            with_host_ports: BTreeSet::new(),
             owners: BTreeMap::new(),
             attached: BTreeMap::new(),
             policies: BTreeMap::new(),
@@ -378,7 +382,7 @@ fn groups_of(policy: &Policy) -> Vec<GroupKey> {
     let peers = rules.flat_map(|rule| rule.peers.iter().chain(&rule.named_peers));
     let group = |peer: &Peer| match peer {
         Peer::Group(key) => Some(key.clone()),
-        Peer::Anyone | Peer::AnyPod => None,
+        Peer::Anyone | Peer::AnyPod | Peer::UnknownPod => None,
     };
     peers.filter_map(group).collect()
 }

@@ -45,6 +45,8 @@ impl PolicyScope {
         let peers = rules.flat_map(|rule| rule.peers.iter().chain(&rule.named_peers));
         let group = |peer: &Peer| match peer.by_identity()? {
             Peer::Group(GroupKey::Pods { scope, pods }) => Some(PodGroup { scope, pods }),
+            // Only a node that has all pods can tell which are unknown.
+            Peer::UnknownPod => Some(PodGroup::all()),
             _ => None,
         };
         let peers = peers.filter(|peer| **peer != Peer::Anyone).filter_map(group).collect();

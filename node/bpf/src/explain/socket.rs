@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{
     AFFINITY, Affinity, AffinityKey, BACKENDS, Backend, BackendKey, Config, Ip, MaglevRow, Metric, NAME_SERVICE,
-    NODE_OWN, PROTO_UDP, SCOPE_EXTERNAL, SVC, SVC_EXTERNAL, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY,
-    SVC_ROUND_ROBIN, Svc, SvcKey,
+    NODE_OWN, PROTO_UDP, REMOTE_NODE, SCOPE_EXTERNAL, SVC, SVC_EXTERNAL, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT,
+    SVC_REMOTE_ONLY, SVC_ROUND_ROBIN, Svc, SvcKey,
 };
 use skep_logic::{Previous, Selected, Selection, Tables, find, is_hashed, is_service_address, pick, socket_hash};
 use skep_netmodel::{Algorithm, BackendState};
@@ -65,6 +65,7 @@ impl Tables for Lookup<'_> {
             return self.in_node;
         }
         self.maps.node_addresses.get(addr).ok().flatten() == Some(NODE_OWN)
+            || (self.inside && !self.in_node && self.maps.remote_flags(*addr).is_ok_and(|it| it & REMOTE_NODE != 0))
     }
 
     fn node_ports(&self) -> (u16, u16) {

@@ -4,8 +4,10 @@ use std::net::SocketAddr;
 
 use skep_abi::{Metric, PROTO_TCP};
 use skep_bpf::{Explainer, Question, Surroundings};
+use skep_netmodel::Protocol;
 use skep_netmodel::ServiceTranslation::{Packet, Socket};
-use skep_netns::{Cluster, POD_PORT, Server, Setup, ask, backend, call_at, datagrams_at, moved};
+use skep_netns::{Cluster, POD_PORT, Server, Setup, ask, backend, call_at, cluster_ip, datagrams_at, moved, service};
+use skep_testkit::Netns;
 
 use crate::per_packet::{serve, vip};
 
@@ -78,4 +80,45 @@ fn endpoints_and_explanations_show_the_path() {
     assert_eq!(plain[0].at, "connect4");
     node.datapath().remove_endpoint(&cluster.pod(0, 0).addresses).unwrap();
     assert_eq!(kernel.entries("POD_NETNS").unwrap().unwrap().len(), 1);
+}
+
+/// Docker in a pod with `hostNetwork` has its bridge in the node's network namespace.
+#[test]
+fn a_container_behind_a_bridge_of_the_host_reaches_cluster_ips() {
+    let cluster = Cluster::new(&Setup::default());
+    let (node, name) = (&cluster.nodes[0], format!("skep-nested-{}", std::process::id()));
+    let container = Netns::create(&name).unwrap();
+    let ip = |netns: &Netns, line: &str| netns.ip(&line.split(' ').collect::<Vec<_>>()).map(drop).unwrap();
+    ip(&node.netns, "link add docker0 up type bridge");
+    ip(
+        &node.netns,
+        &format!("link add port up master docker0 type veth peer eth0 netns {}", container.path().display()),
+    );
+    ip(&container, "link set eth0 up");
+    for (prefix, rest) in [("172.17.0.", "16"), ("fd00:17::", "64 nodad")] {
+        ip(&node.netns, &format!("address add {prefix}1/{rest} dev docker0"));
+        ip(&container, &format!("address add {prefix}2/{rest} dev eth0"));
+        ip(&container, &format!("route add default via {prefix}1"));
+    }
+    cluster.sync_links().unwrap();
+    let _server = Server::start_dual(&node.netns, "host", POD_PORT);
+    for family in 0..2 {
+        let pods = [0, 1].map(|node| cluster.pod(node, 0)).map(|pod| (pod.name.as_str(), pod.addresses[family]));
+        for (port, (name, address)) in (80..).zip(pods.into_iter().chain([("host", node.spec.addresses[family])])) {
+            let (to, backends) = (vip(family, port), [backend(address, POD_PORT)]);
+            let changes = [("tcp", Protocol::Tcp), ("udp", Protocol::Udp)]
+                .map(|(name, protocol)| service(name, protocol, &[cluster_ip(to.ip(), port)], &backends));
+            node.datapath().apply_services(&changes).unwrap();
+            assert_eq!(node.inside(|| call_at(&container, to)).expect(name).0, name);
+            // The host's UDP socket is not bound to an address, and would reply from the bridge's.
+            if name != "host" {
+                assert_eq!(ask(&node.inside(|| datagrams_at(&container, 0, to))).expect(name).0, name);
+            }
+        }
+    }
+    assert_eq!(node.counter(Metric::Connect), 0);
+    // With another kind of port, other machines may be behind the bridge.
+    ip(&node.netns, "link add other master docker0 type vxlan id 7 dstport 4789");
+    cluster.sync_links().unwrap();
+    assert_eq!(call_at(&container, vip(1, 82)).unwrap_err().kind(), std::io::ErrorKind::NetworkUnreachable);
 }

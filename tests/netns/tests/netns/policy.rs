@@ -8,6 +8,7 @@ mod flows;
 mod hits;
 mod node;
 mod older;
+mod paths;
 mod random;
 mod tiers;
 

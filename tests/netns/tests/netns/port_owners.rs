@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use skep_netmodel::{Frontend, FrontendAddress, Protocol, RoutingMode, Scope};
 use skep_netns::{
-    Cluster, Crafted, OUTSIDE, OUTSIDE_V6, POD_PORT, Server, Setup, ask, backend, call, call_from, datagrams,
+    Cluster, Crafted, OUTSIDE, OUTSIDE_V6, POD_PORT, Server, Setup, ask, backend, call, call_at, call_from, datagrams,
     datagrams_at, node_port, service, there_and_back,
 };
 
@@ -146,5 +146,26 @@ fn the_host_takes_its_port_from_a_pod_if_there_is_no_other() {
     let cluster = Cluster::new(&Setup { nodes: 1, ports: Some(40_000..=40_000), ..Setup::default() });
     for from in [&cluster.pod(0, 0).netns, &cluster.nodes[0].netns] {
         assert_eq!(ask(&datagrams(from, 40_000, OUTSIDE)).unwrap().1.port(), 40_000);
+    }
+}
+
+#[test]
+fn an_external_ip_applies_neither_to_the_daemons_nor_to_the_hosts_listeners() {
+    let cluster = cluster();
+    let (node, backend) = (&cluster.nodes[0], cluster.pod(0, 1).name.as_str());
+    let answers = |to| [call(&node.netns, to).unwrap().0, ask(&datagrams(&node.netns, 0, to)).unwrap().0];
+    let _server = Server::start_dual(&node.netns, "host", 179);
+    for (family, to) in OUTSIDES.into_iter().enumerate() {
+        let own = node.spec.addresses[family];
+        serve(&cluster, family, &[host_port(to, POD_PORT), host_port(own, 179), host_port(own, 180)]);
+        let daemons = ["skep", "skep:worker", "skep-dns", "skep-proxy", "containerd"].map(|name| (name, "outside"));
+        for (name, server) in daemons.into_iter().chain([("skep-echo", backend), ("curl", backend)]) {
+            std::fs::write("/proc/thread-self/comm", name).unwrap();
+            assert_eq!(node.inside(|| answers(to)), [server; 2], "{name}");
+        }
+        for (port, server) in [(179, "host"), (180, backend)] {
+            assert_eq!(call_at(&cluster.outside, SocketAddr::new(own, port)).unwrap().0, server);
+            assert_eq!(ask(&datagrams_at(&cluster.outside, 0, SocketAddr::new(own, port))).unwrap().0, server);
+        }
     }
 }

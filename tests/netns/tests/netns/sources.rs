@@ -69,11 +69,12 @@ fn the_tunnel_uses_the_nodes_address_whichever_the_route_prefers() {
 
 #[test]
 fn a_host_on_the_link_cannot_use_the_address_of_a_pod_that_cannot_be_there() {
-    for (routing, owner) in [(Native, 0), (Vxlan, 0), (Vxlan, 1)] {
+    for (routing, owner, is_assigned) in [(Native, 0, true), (Native, 0, false), (Vxlan, 0, true), (Vxlan, 1, true)] {
         let cluster = Cluster::new(&Setup { routing, pods: 2, ..Setup::default() });
         let node = &cluster.nodes[0];
         for family in 0..2 {
             let (source, to) = (cluster.pod(owner, 1).addresses[family], node.pods[0].addresses[family]);
+            let source = if is_assigned { source } else { node.spec.pod_cidrs[family].hosts().nth(200).unwrap() };
             let options = [&[][..], &["nodad"]][family];
             cluster.outside.ip(&[&["addr", "add", &source.to_string(), "dev", LINK], options].concat()).unwrap();
             cluster

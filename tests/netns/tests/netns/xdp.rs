@@ -189,6 +189,7 @@ fn auto_mode_attaches_xdp_if_the_driver_supports_it() {
             gateway_v6: None,
             is_veth,
             is_secondary: false,
+            has_containers: false,
         }])
         .unwrap();
         let programs = node.datapath().inspect().programs().unwrap();

@@ -1,8 +1,8 @@
 //! The verdict on a packet, by its connection or by the policy tables.
 
 use skep_abi::{
-    CONFIG_FOLLOWED, CT_ALLOWED, CT_DENIED, CT_ONE_WAY, CtKind, FLOW_AUDITED, FLOW_DECIDED, Metric, PROTO_TCP,
-    REASON_ALLOWED, ZONE_NODE,
+    CONFIG_FOLLOWED, CT_ALLOWED, CT_DENIED, CT_ONE_WAY, CT_PICKED_UP, CtKind, FLOW_AUDITED, FLOW_DECIDED, Metric,
+    PROTO_TCP, REASON_ALLOWED, ZONE_NODE,
 };
 use skep_global::global;
 use skep_logic::{TCP_RST, Transport, Verdict, denied, evaluate, verdict_stamp};
@@ -54,6 +54,8 @@ fn judge_flow(skb: Skb, cx: &mut Context) -> Step {
     };
     cx.key.set(&cx.flow.tuple);
     cx.search.is_open = held & CT_ALLOWED != 0;
+    let is_picked_up = if goes_on { cx.conn.entry.flags & CT_PICKED_UP != 0 } else { cx.flow.is_midstream() };
+    cx.search.is_guessed = is_picked_up && cx.flow.tuple.zone != ZONE_NODE;
     let verdict = evaluate_policies(cx, opener);
     let is_new_direction = cx.conn.is_reply() && !goes_on;
     if goes_on || (verdict.is_ok() && !cx.conn.is(CtKind::NONE) && !is_new_direction) {
@@ -71,7 +73,7 @@ fn judge_flow(skb: Skb, cx: &mut Context) -> Step {
     }
     track::prepare(skb, cx, CtKind::PLAIN.0, opener == Opener::Destination);
     cx.new.verdict = CT_ALLOWED;
-    cx.conn.entry.flags = if cx.search.dst.flags & EP_FRONTEND == 0 { 0 } else { CT_ONE_WAY };
+    cx.conn.entry.flags |= if cx.search.dst.flags & EP_FRONTEND == 0 { 0 } else { CT_ONE_WAY };
     let is_full = track::add_as_is(cx) == Err(Metric::DropTableFull.into());
     // An open connection goes on without an entry, because its socket tells who opened it.
     drop_if(is_full && !cx.flow.is_midstream(), Metric::DropTableFull)
@@ -87,7 +89,8 @@ fn judge_error(cx: &mut Context) -> Step {
     {
         return Ok(());
     }
-    (cx.key.src, cx.key.dst, cx.key.proto, cx.search.is_open) = (cx.ip.src, cx.ip.dst, cx.ip.proto, false);
+    (cx.key.src, cx.key.dst, cx.key.proto) = (cx.ip.src, cx.ip.dst, cx.ip.proto);
+    (cx.search.is_open, cx.search.is_guessed) = (false, false);
     evaluate_policies(cx, Opener::Source)
 }
 
@@ -117,15 +120,24 @@ fn reason(cx: &Context, verdict: Verdict) -> Metric {
     }
 }
 
-/// Finds out who opened a TCP connection that is older than the policies. A local end has accepted
-/// it if a socket still listens at its port.
+/// Guesses who opened a TCP connection that is older than the policies. Each local end with policies
+/// is asked, and two must agree, so that no pod decides which of another's rules apply.
 #[global]
 fn find_opener(skb: Skb, cx: &mut Context) -> Opener {
-    let (src, dst) = (&cx.search.src, &cx.search.dst);
-    if dst.flags & EP_FRONTEND != 0 {
+    if cx.search.dst.flags & EP_FRONTEND != 0 {
         return Opener::Source;
     }
-    let (netns, is_source) = if src.netns == 0 { (dst.netns, false) } else { (src.netns, true) };
+    if cx.search.src.netns == 0 || cx.search.src.flags == 0 {
+        return ask_sockets(skb, cx, false);
+    }
+    let opener = ask_sockets(skb, cx, true);
+    if cx.search.dst.flags == 0 || ask_sockets(skb, cx, false) == opener { opener } else { Opener::Unknown }
+}
+
+/// An end has accepted the connection if a socket still listens at its port.
+#[inline(always)]
+fn ask_sockets(skb: Skb, cx: &mut Context, is_source: bool) -> Opener {
+    let netns = if is_source { cx.search.src.netns } else { cx.search.dst.netns };
     cx.key = if is_source { cx.flow.tuple.reversed() } else { cx.flow.tuple };
     if netns == 0 || !is_connected(skb, netns, &cx.key) {
         return Opener::Unknown;

@@ -5,8 +5,8 @@ use aya_ebpf::btf_maps::lpm_trie::Key;
 use skep_abi::{
     CONFIG_FOREIGN, CONFIG_WATCHED, CT_COUNTED, CT_ENDED, CT_ONE_WAY, CT_SNAT, CtKind, FLOW_FORWARDED, FLOW_REFUSED,
     Metric, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, REMOTE_NODE, REMOTE_PODS,
-    SCOPE_EXTERNAL, SVC_DSR, SVC_EXTERNAL, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_SOURCES,
-    SVC_TWO_SCOPES, Source, SvcKey, TcProgram,
+    SCOPE_EXTERNAL, SVC_DSR, SVC_EXTERNAL, SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY,
+    SVC_SOURCES, SVC_TWO_SCOPES, Source, SvcKey, TcProgram,
 };
 use skep_global::global;
 use skep_logic::{
@@ -17,13 +17,14 @@ use skep_logic::{
 use crate::context::Context;
 use crate::kernel::fib::ANY_LEN;
 use crate::kernel::skb::Skb;
+use crate::kernel::socket::{NODE_NETNS, socket_state};
 use crate::maps::{SOURCES, SVC, SealedMap as _, config};
 use crate::observe::event::report_packet;
 use crate::observe::stats::{FLOW, REFUSED, add_stat};
 use crate::pipeline::{classify, route, track};
 use crate::rare::answer::{echo, reject};
 use crate::step::Step;
-use crate::table::address::{find_egress, is_of_stack, is_pods, is_secondary, remote_flags};
+use crate::table::address::{find_egress, find_link, is_of_stack, is_pods, is_secondary, remote_flags};
 use crate::table::service::Services;
 
 /// The flags of a node port whose backends depend on the client.
@@ -37,6 +38,8 @@ enum Lookup {
     Unchanged,
     /// `cx.picked` has the result.
     Found,
+    /// The same, but the packet has come from an external interface to a cluster IP.
+    Internal,
     /// The service IP does not expose this port.
     OtherPort,
     /// The client is not in `loadBalancerSourceRanges`.
@@ -71,8 +74,8 @@ pub fn balance(skb: Skb, cx: &mut Context) -> Step {
 #[global]
 fn connect_to_backend(skb: Skb, cx: &mut Context) -> Step {
     let mut found = find_service(cx);
-    if found != Lookup::Unchanged && cx.hook == TcProgram::HostIngress && is_secondary(skb.ifindex()) {
-        return Ok(());
+    if found != Lookup::Unchanged && cx.is_inbound() {
+        found = admit_inbound(skb, cx, found);
     }
     if found == Lookup::Found {
         found = pick_backend(cx);
@@ -95,6 +98,30 @@ fn connect_to_backend(skb: Skb, cx: &mut Context) -> Step {
         }
     }
     Ok(())
+}
+
+/// Adjusts the result of [`find_service`] for a packet that is not from a local pod.
+#[global]
+fn admit_inbound(skb: Skb, cx: &mut Context, found: Lookup) -> Lookup {
+    if cx.hook == TcProgram::HostIngress && is_secondary(skb.ifindex()) {
+        // Containers inside a pod with `hostNetwork` are behind a bridge of the host (ADR 298).
+        let is_served =
+            found == Lookup::Internal && find_link(skb.ifindex(), &mut cx.link) && cx.link.has_containers != 0;
+        return if is_served { Lookup::Found } else { Lookup::Unchanged };
+    }
+    let (flags, tuple) = (cx.picked.frontend.flags, &cx.flow.tuple);
+    match found {
+        Lookup::Internal => Lookup::Unchanged,
+        Lookup::Found if !cx.conn.is(CtKind::NONE) => found,
+        // The pod's node has translated the handshake, if there was one.
+        Lookup::Found if flags & SVC_NODE_PORT != 0 && !cx.flow.opens && is_pods(&tuple.src) => Lookup::UnknownBackend,
+        Lookup::Found
+            if flags & SVC_EXTERNAL_IP != 0 && is_of_stack(&tuple.dst) && socket_state(skb, NODE_NETNS, tuple) != 0 =>
+        {
+            Lookup::Unchanged
+        }
+        _ => found,
+    }
 }
 
 #[global]
@@ -176,15 +203,18 @@ fn find_service(cx: &mut Context) -> Lookup {
     if services.is_inside {
         return Lookup::Found;
     }
-    // A pod of another node is inside the cluster too. Its node translates all but our node ports.
+    // A pod is inside the cluster, also if its own node has not translated the node port.
     if frontend.flags & SPLIT_NODE_PORT == SPLIT_NODE_PORT
         && is_pods(&tuple.src)
         && !find_internal(&services, &mut cx.frontend, frontend)
     {
         return Lookup::Raced;
     }
-    if (may_be_known_elsewhere && !is_hashed(frontend, false)) || frontend.flags & (SVC_NODE_PORT | SVC_EXTERNAL) == 0 {
+    if may_be_known_elsewhere && !is_hashed(frontend, false) {
         return Lookup::Unchanged;
+    }
+    if frontend.flags & (SVC_NODE_PORT | SVC_EXTERNAL) == 0 {
+        return Lookup::Internal;
     }
     let client = || Key::new(Source::BITS, Source { service: frontend.service, addr: tuple.src });
     if frontend.flags & SVC_SOURCES == 0 || SOURCES.get(&client()).is_some() {

@@ -141,7 +141,7 @@ impl PolicyModel {
         let Some(entry) = self.policies.get(name) else { return 0 };
         let members = |peer: &Peer| match peer {
             Peer::Group(key) => self.groups.get(key).map_or(1, |group| group.members.len().max(1)),
-            Peer::Anyone | Peer::AnyPod => 1,
+            Peer::Anyone | Peer::AnyPod | Peer::UnknownPod => 1,
         };
         let product = |peers: &[Peer], ports: usize| match ports {
             0 => 0,

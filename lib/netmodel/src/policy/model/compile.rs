@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Dirty, PolicyModel, Subject};
-use crate::identity::{FAILSAFE, NODE};
+use crate::identity::{FAILSAFE, NODE, UNKNOWN_POD};
 use crate::policy::failsafe::failsafe;
 use crate::policy::group::Peer;
 use crate::policy::parse::{Policy, PolicyRule};
@@ -39,6 +39,7 @@ impl PolicyModel {
                 }
                 Dirty::All | Dirty::Peers(_) => self.compile_rows(subject, None),
             }
+            self.compile_host_ports(subject);
             self.compile_enforcement(subject);
         }
     }
@@ -59,7 +60,7 @@ impl PolicyModel {
     /// The policies with a group that has a peer. `None` for a wildcard, which is in no group.
     fn users_of(&self, peer: u32) -> Option<BTreeSet<ObjectName>> {
         let groups = self.groups.values().filter(|group| group.members.contains(&peer));
-        (peer > ANY_POD).then(|| groups.flat_map(|group| group.users.keys().cloned()).collect())
+        (peer > UNKNOWN_POD).then(|| groups.flat_map(|group| group.users.keys().cloned()).collect())
     }
 
     /// The peers of the rules that differ between two versions of a policy.
@@ -161,6 +162,8 @@ impl PolicyModel {
                 let number = self.identities.get(&of).and_then(|entry| entry.key.ports.get(&wanted));
                 if let Some(&port) = number {
                     add(peer, Ports { proto: *proto, port, bits: 16 });
+                } else if of == UNKNOWN_POD {
+                    add(peer, Ports::all_of(*proto));
                 }
             });
         }
@@ -172,6 +175,7 @@ impl PolicyModel {
             let (fixed, members) = match peer {
                 Peer::Anyone => (Some(ANYONE), &nobody),
                 Peer::AnyPod => (Some(ANY_POD), &nobody),
+                Peer::UnknownPod => (Some(UNKNOWN_POD), &nobody),
                 Peer::Group(key) => (None, self.groups.get(key).map_or(&nobody, |group| &group.members)),
             };
             match only {

@@ -125,6 +125,7 @@ impl PolicyModel {
             entry.identities.insert(id);
         }
         self.add_to_groups(id);
+        self.note_host_ports(id, true);
         id
     }
 
@@ -135,6 +136,7 @@ impl PolicyModel {
             return;
         }
         self.remove_from_groups(id);
+        self.note_host_ports(id, false);
         let Some(entry) = self.identities.remove(&id) else { return };
         self.identity_ids.remove(&entry.key);
         if let Some(namespace) = self.namespaces.get_mut(&entry.key.namespace) {

@@ -74,6 +74,9 @@ fn parse_rule(rule: &ClusterRule, direction: Direction, is_for_node: bool) -> Re
         };
         parsed.peers.extend(peers.ok_or_else(|| format!("{field}[{index}]"))?);
     }
+    if parsed.action == Action::Deny && parsed.peers.iter().any(|peer| peer.by_identity().is_some()) {
+        parsed.peers.push(Peer::UnknownPod);
+    }
     parsed.blocks.extend(rule.protocols.is_empty().then_some(Ports::ANY));
     for (index, protocol) in rule.protocols.iter().enumerate() {
         match &protocol.destination_named_port {

@@ -4,8 +4,10 @@
 //! pass that CPU's backlog queue, so silence is an empty queue and needs no timeout.
 //!
 //! An answer starts with the flow's state: `new` for a TCP handshake, `empty` if the Service has no
-//! backends, `expired` for a server's datagram after the timeout, or else `live`. It omits what a
-//! proxy may choose: the backend among those of a node, and the number of a changed port.
+//! backends, `expired` for a server's datagram after the timeout, `readdressed` for one after the
+//! node has lost the flow's address, `inherited` if an earlier pod has had the UDP flow, or else
+//! `live`. It omits what a proxy may choose: the backend among those of a node, and the number of a
+//! changed port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
@@ -50,6 +52,8 @@ struct Player<'a> {
     unclosed: BTreeMap<Key<'a>, bool>,
     /// The addresses to which each socket has sent.
     peers: BTreeSet<(Key<'a>, SocketAddr)>,
+    /// The UDP flows that are `readdressed` or `inherited`.
+    marks: BTreeMap<Key<'a>, &'static str>,
     loopback: UdpSocket,
     /// The payload of the current step.
     message: Vec<u8>,
@@ -70,8 +74,9 @@ pub(super) fn play(history: &History, kube_proxy: Option<&str>) -> Vec<String> {
     loopback.connect(loopback.local_addr().unwrap()).unwrap();
     loopback.set_read_timeout(Some(Duration::from_mins(1))).unwrap();
     let servers = SERVERS.into_iter().map(|name| (name, serve(&site, name))).collect();
-    let (clients, flows, renewed, ports, unclosed, peers, message) = Default::default();
-    let mut player = Player { clients, flows, servers, renewed, ports, unclosed, peers, loopback, message, site };
+    let (clients, flows, renewed, ports, unclosed, peers, marks, message) = Default::default();
+    let mut player =
+        Player { clients, flows, servers, renewed, ports, unclosed, peers, marks, loopback, message, site };
     history.steps.iter().enumerate().map(|(number, step)| player.step(number, step)).collect()
 }
 
@@ -81,6 +86,16 @@ impl<'a> Player<'a> {
             *is_outdated |= match words(step) {
                 ["ip", _] => is_rerouted(*key),
                 [verb, service] => verb == "backends" && service == key[3],
+            };
+        }
+        for key in self.renewed.keys().filter(|key| key[2] != "tcp" && is_rerouted(**key)) {
+            let has_subnet_address = |flow: &Flow| flow.peer.ip() == self.site.address("node1-subnet");
+            match words(step) {
+                ["replace", pod, _] if pod == key[0] => self.marks.insert(*key, "inherited"),
+                ["ip", "address", "del"] if self.flows.get(key).is_some_and(has_subnet_address) => {
+                    self.marks.insert(*key, "readdressed")
+                }
+                _ => None,
             };
         }
         match words::<7>(step) {
@@ -167,6 +182,7 @@ impl<'a> Player<'a> {
             }
             Err(_) => {}
         }
+        let state = self.marks.get(&key).copied().filter(|_| state == "live").unwrap_or(state);
         format!("{state} {}", answer.unwrap_or_else(|error| error))
     }
 

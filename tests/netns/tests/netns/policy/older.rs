@@ -26,9 +26,15 @@ pub(crate) fn set_policy(node: &Member, mut spec: Value) {
         pod.addresses.into_iter().for_each(|address| model.attach(address, "x", &pod.name));
         model.upsert_pod(&from_value::<Pod>(object).unwrap());
     }
-    spec["podSelector"] = json!({"matchLabels": {"pod": "last"}});
-    let policy = json!({"metadata": {"namespace": "x", "name": "p"}, "spec": spec});
-    model.upsert_policy(&from_value::<NetworkPolicy>(policy).unwrap());
+    let selector = json!({"matchLabels": {"pod": "last"}});
+    if spec.get("tier").is_some() {
+        spec["subject"] = json!({"pods": {"namespaceSelector": {}, "podSelector": selector}});
+        model.upsert_cluster_policy(&from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap());
+    } else {
+        spec["podSelector"] = selector;
+        let policy = json!({"metadata": {"namespace": "x", "name": "p"}, "spec": spec});
+        model.upsert_policy(&from_value::<NetworkPolicy>(policy).unwrap());
+    }
     assert_eq!(model.take_delta().problems, []);
     node.datapath().sync_policy(model.state()).unwrap();
 }
@@ -63,4 +69,23 @@ fn a_connection_older_than_all_policies_is_judged_by_its_opener() {
             rises(node, denied_by, 1, || stream.write_all(b"ping").unwrap());
         }
     }
+}
+
+/// The selected pod has accepted all connections, but only its sockets say so for the older ones.
+#[test]
+fn an_admin_deny_does_not_depend_on_the_sockets_of_a_pod() {
+    let cluster = Cluster::new(&Setup::default());
+    let open = || cluster.pod(0, 0).addresses.map(|to| call(&cluster.pod(1, 0).netns, to).unwrap().2);
+    let deny = |tier| json!({"tier": tier, "priority": 0, "egress": [{"action": "Deny", "to": [{"namespaces": {}}]}]});
+    let (node, idle, mut picked_up) = (&cluster.nodes[0], open(), open());
+    set_policy(node, deny("Baseline"));
+    picked_up.iter_mut().for_each(|stream| there_and_back(stream, 100));
+    let mut seen = open();
+    set_policy(node, deny("Admin"));
+    seen.iter_mut().for_each(|stream| there_and_back(stream, 100));
+    for mut stream in idle.iter().chain(&picked_up) {
+        rises(node, Metric::DropEgressPolicy, 1, || stream.write_all(b"ping").unwrap());
+        stream.set_nonblocking(true).unwrap();
+    }
+    assert!(idle.iter().chain(&picked_up).all(|stream| stream.peek(&mut [0]).is_err()), "an echo has arrived");
 }

@@ -17,7 +17,7 @@ use super::{NAMESPACES, PODS, Stage};
 const DROP: i32 = 2;
 
 /// Draws objects from a seed.
-struct Draw(StdRng);
+pub(super) struct Draw(pub(super) StdRng);
 
 impl Draw {
     fn one<T: Copy>(&mut self, of: &[T]) -> T {
@@ -43,8 +43,16 @@ impl Draw {
         format!("10.42.0.{}/{}", self.0.random_range(0..16), self.one(&[0, 24, 29, 30, 31, 32]))
     }
 
-    fn cluster_rule(&mut self, peers: &str) -> Value {
-        let has_networks = peers == "to" && self.0.random();
+    /// The `spec` of a ClusterNetworkPolicy.
+    pub(super) fn cluster_policy(&mut self, with_networks: bool) -> Value {
+        json!({"tier": self.one(&["Admin", "Baseline"]), "priority": self.one(&[0, 1, 1_000]),
+            "subject": {"pods": self.pods()},
+            "ingress": self.list(0, 3, |it| it.cluster_rule("from", false)),
+            "egress": self.list(0, 3, |it| it.cluster_rule("to", with_networks))})
+    }
+
+    fn cluster_rule(&mut self, peers: &str, with_networks: bool) -> Value {
+        let has_networks = with_networks && self.0.random();
         let peer = |draw: &mut Self| match has_networks && draw.0.random() {
             true => json!({"networks": [draw.network()]}),
             false => json!({"pods": draw.pods()}),
@@ -87,9 +95,7 @@ fn draw(stage: &mut Stage, seed: u64) {
         stage.set_policy(draw.one(&NAMESPACES), &name.to_string(), &spec);
     }
     for name in 0..draw.0.random_range(0..6) {
-        let spec = json!({"tier": draw.one(&["Admin", "Baseline"]), "priority": draw.one(&[0, 1, 1_000]),
-            "subject": {"pods": draw.pods()},
-            "ingress": draw.list(0, 3, |it| it.cluster_rule("from")), "egress": draw.list(0, 3, |it| it.cluster_rule("to"))});
+        let spec = draw.cluster_policy(true);
         stage.set_cluster_policy(&name.to_string(), &spec);
     }
 }
