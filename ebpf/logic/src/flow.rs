@@ -116,7 +116,8 @@ impl Flow {
     /// Whether it is any other packet of these protocols.
     #[inline(always)]
     pub const fn is_midstream(&self) -> bool {
-        self.tcp_flags != 0 && !self.opens
+        !self.opens
+            && (self.tcp_flags != 0 || (self.tuple.proto == PROTO_TCP && matches!(self.transport, Transport::Ports)))
     }
 
     /// Whether its protocol is tracked by addresses alone, as GRE and ESP are. DCCP and UDP-Lite

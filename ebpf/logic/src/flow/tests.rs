@@ -34,6 +34,7 @@ fn only_a_bare_syn_an_init_or_a_datagram_opens() {
     assert_eq!([TCP_SYN, TCP_SYN | TCP_ACK, TCP_ACK].map(|flags| opens(PROTO_TCP, 13, flags)), [true, false, false]);
     assert_eq!([1, 2, 0].map(|chunk| opens(PROTO_SCTP, 12, chunk)), [true, false, false]);
     assert!(opens(PROTO_UDP, 0, 0));
+    assert!(flow(&frame(PROTO_TCP, 0, &[0; 20])).is_midstream());
 }
 
 #[test]

@@ -56,7 +56,8 @@ enum Lookup {
 /// SYNs keep their backend while the Service lists it.
 #[inline(always)]
 pub fn balance(skb: Skb, cx: &mut Context) -> Step {
-    if cx.conn.is_reply() {
+    // A SYN is no reply, whatever was guessed about an earlier connection.
+    if cx.conn.is_reply() && !(cx.flow.is_syn() && cx.conn.is(CtKind::PLAIN)) {
         return Ok(());
     }
     if !cx.flow.opens && !cx.conn.is(CtKind::NONE) {
@@ -113,8 +114,8 @@ fn admit_inbound(skb: Skb, cx: &mut Context, found: Lookup) -> Lookup {
     match found {
         Lookup::Internal => Lookup::Unchanged,
         Lookup::Found if !cx.conn.is(CtKind::NONE) => found,
-        // The pod's node has translated the handshake, if there was one.
-        Lookup::Found if flags & SVC_NODE_PORT != 0 && !cx.flow.opens && is_pods(&tuple.src) => Lookup::UnknownBackend,
+        // The policies of the pod's node have not seen the backend.
+        Lookup::Found if !cx.flow.opens && is_pods(&tuple.src) => Lookup::UnknownBackend,
         Lookup::Found
             if flags & SVC_EXTERNAL_IP != 0 && is_of_stack(&tuple.dst) && socket_state(skb, NODE_NETNS, tuple) != 0 =>
         {

@@ -1,7 +1,7 @@
 //! Connections that are older than the policies of their pod, in both families.
 
 use std::io::Write as _;
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Namespace, Pod};
@@ -9,8 +9,10 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use serde_json::{Value, json};
 use skep_abi::Metric;
 use skep_codec::from_value;
-use skep_netmodel::PolicyModel;
-use skep_netns::{Cluster, Member, Setup, call, there_and_back};
+use skep_netmodel::{PolicyModel, Protocol};
+use skep_netns::{
+    Cluster, Crafted, Member, POD_PORT, Setup, backend, call, call_from, node_port, service, there_and_back,
+};
 use skep_testkit::wait_until;
 
 /// Sets the only policy of a node. It selects the last pod, whose label is `pod: last`.
@@ -88,4 +90,17 @@ fn an_admin_deny_does_not_depend_on_the_sockets_of_a_pod() {
         stream.set_nonblocking(true).unwrap();
     }
     assert!(idle.iter().chain(&picked_up).all(|stream| stream.peek(&mut [0]).is_err()), "an echo has arrived");
+}
+
+#[test]
+fn a_syn_to_a_node_port_is_translated_also_against_the_direction_of_an_entry() {
+    let cluster = Cluster::new(&Setup::default());
+    let (node, pod, target) = (&cluster.nodes[0], cluster.pod(0, 0), cluster.pod(1, 0).addresses[0]);
+    set_policy(node, json!({"ingress": [{}]}));
+    let to = SocketAddr::new(pod.addresses[0], POD_PORT);
+    let (_, peer, _stream) = call_from(&cluster.nodes[1].netns, 30_080, to).unwrap();
+    let change = service("web", Protocol::Tcp, &[node_port(30_080)], &[backend(target, POD_PORT)]);
+    node.datapath().apply_services(&[change]).unwrap();
+    let send = || Crafted::from_pod(pod, POD_PORT, peer, "S").run(&node.datapath().inspect());
+    rises(node, Metric::ServiceForward, 1, || drop(node.netns.enter(send).unwrap()));
 }
