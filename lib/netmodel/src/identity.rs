@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
+use sha2::{Digest as _, Sha256};
 
 /// Labels of an object.
 pub(crate) type Labels = BTreeMap<String, String>;
@@ -122,16 +123,14 @@ impl Ids {
     }
 }
 
-/// The text for the kernel's names map. A long text is truncated and gets a hash (FNV-1a).
+/// The text for the kernel's names map. A long text is truncated and gets a hash. Equal texts
+/// share an ID and tenants choose labels, so the hash must resist collisions.
 pub(crate) fn shorten(text: String) -> String {
     if text.len() <= TEXT_LEN_MAX {
         return text;
     }
-    let hash = text
-        .bytes()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3));
-    let start = text.floor_char_boundary(TEXT_LEN_MAX - 20);
-    format!("{}...#{hash:016x}", &text[..start])
+    let hash = Sha256::digest(&text).iter().take(20).map(|byte| format!("{byte:02x}")).collect::<String>();
+    format!("{}...#{hash}", &text[..text.floor_char_boundary(TEXT_LEN_MAX - hash.len() - 4)])
 }
 
 #[cfg(test)]

@@ -57,8 +57,8 @@ pub use node::{NodeSpec, Nodes};
 pub use observed::{Connection, Observed, Owner, dns_server_pod};
 pub use policy::{
     AUDIT, Action, Block, ClusterNetworkPolicy, ClusterPolicySpec, Direction, Enforcement, HAS_POLICIES,
-    NODE_POLICY_PREFIX, PeerIds, PodGroup, PolicyDelta, PolicyModel, PolicyScope, PolicyState, Ports, Row, RowKey,
-    Rule, Tier,
+    NODE_POLICY_PREFIX, ON_OTHER_NODE, PeerIds, PodGroup, PolicyDelta, PolicyModel, PolicyScope, PolicyState, Ports,
+    Row, RowKey, Rule, Tier,
 };
 pub use problem::{Cause, Problem};
 pub use quota::{Quota, Refusal};

@@ -21,6 +21,10 @@ const SIZES: [u32; 10] = [251, 509, 1_021, 2_039, 4_093, 8_191, 16_381, 32_749, 
 /// by 1 % at most, and if a backend is removed, 2 to 3 % of the other flows change theirs.
 const SLOTS_PER_BACKEND: usize = 100;
 
+/// Probes for each slot of a table, after which backends take the free slots in order. The largest
+/// table needs about 12, but tenants choose the addresses that are hashed.
+const PROBES_PER_SLOT: usize = 32;
+
 /// Part of every hash. It must be the same on all nodes.
 const SEED: &[u8] = b"skep maglev 1";
 
@@ -37,6 +41,10 @@ pub fn maglev_size(backends: usize) -> u32 {
 /// The table for sorted backends with their weights. Each slot is an index into the list. `size` is
 /// a result of [`maglev_size`]; with any other, the table is empty.
 pub fn maglev_table(backends: &[SocketAddr], weights: &[u16], size: u32) -> Vec<u16> {
+    fill(backends, weights, size, size as usize * PROBES_PER_SLOT)
+}
+
+fn fill(backends: &[SocketAddr], weights: &[u16], size: u32, mut probes: usize) -> Vec<u16> {
     /// A free slot.
     const FREE: u16 = u16::MAX;
     if !SIZES.contains(&size) {
@@ -44,10 +52,12 @@ pub fn maglev_table(backends: &[SocketAddr], weights: &[u16], size: u32) -> Vec<
     }
     let mut table = vec![FREE; size as usize];
     let mut orders: Vec<Order> = backends.iter().map(|backend| Order::of(*backend, size)).collect();
+    let mut in_order = Order { slot: 0, stride: 1 };
     for place in turns(weights).take(table.len()) {
-        let order = &mut orders[usize::from(place)];
+        let order = if probes == 0 { &mut in_order } else { &mut orders[usize::from(place)] };
         let mut slot = order.next(size);
         while table[slot] != FREE {
+            probes = probes.saturating_sub(1);
             slot = order.next(size);
         }
         table[slot] = place;
@@ -131,6 +141,12 @@ mod tests {
     #[test]
     fn shares_follow_the_weights() {
         assert_eq!(shares(&super::maglev_table(&backends(3), &[100, 300, 1], 509), 3), [127, 380, 2]);
+    }
+
+    #[test]
+    fn a_table_that_runs_out_of_probes_keeps_its_shares() {
+        let [cut, whole] = [100, usize::MAX].map(|probes| fill(&backends(3), &[100, 300, 1], 509, probes));
+        assert!(cut != whole && shares(&cut, 3) == shares(&whole, 3));
     }
 
     #[test]

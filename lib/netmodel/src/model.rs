@@ -1,6 +1,6 @@
 //! The desired service tables of one node, updated by single changes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::claims::{Claims, HOST_PORT_CREATED_S};
 use crate::host_port::{self, HostPorts};
 use crate::service::{Decoded, Port, decode_service, is_own};
 use crate::slice::{Slice, decode_slice, service_of};
-use crate::spec::{Backend, BackendState, Frontend, HealthCheck, Scope, ServiceSpec, table_size};
+use crate::spec::{Backend, BackendState, Frontend, FrontendAddress, HealthCheck, Scope, ServiceSpec, table_size};
 use crate::traffic::{Locality, NodeIdentity, Policy, select};
 use crate::{Cause, ObjectName, PortName, Problem, Quota};
 
@@ -22,6 +22,10 @@ use crate::{Cause, ObjectName, PortName, Problem, Quota};
 /// Services of the namespace are not served and get an Event.
 #[doc(alias = "limit")]
 const NAMESPACE_SERVICE_ENTRIES_MAX: u64 = 1 << 21;
+/// Table entries for one Service, counted like those of a namespace. A node writes a Service in one
+/// step, for which all others wait. A larger one is not served and gets an Event.
+#[doc(alias = "limit")]
+const SERVICE_ENTRIES_MAX: u64 = 300_000;
 /// Table entries for the Services of all namespaces on a node. Beyond the limit, the largest
 /// Services of the cluster are not served and get an Event.
 #[doc(alias = "limit")]
@@ -47,9 +51,13 @@ pub struct Model {
     /// By pod.
     host_ports: BTreeMap<ObjectName, HostPorts>,
     quota: Quota,
+    /// Services beyond [`SERVICE_ENTRIES_MAX`], which take nothing of the quota.
+    oversized: BTreeSet<ObjectName>,
     claims: Claims,
     /// Services whose specs are out of date.
     deferred: BTreeSet<ObjectName>,
+    /// The cluster IPs and node ports in the specs of deferred Services.
+    outdated: HashMap<(FrontendAddress, u16), ObjectName>,
     is_deferring: bool,
 }
 
@@ -74,6 +82,10 @@ pub struct Outcome {
     pub local: Vec<(IpAddr, bool)>,
     /// Fields that are invalid or exceed a limit.
     pub problems: Vec<Problem>,
+    /// Services that have become [deferred](Model::defer).
+    pub deferred: Vec<ObjectName>,
+    /// The table entries of the Services that were computed, as a measure of the work.
+    pub entries: u64,
 }
 
 impl Model {
@@ -91,6 +103,8 @@ impl Model {
             quota: Quota::new(NAMESPACE_SERVICE_ENTRIES_MAX, NODE_SERVICE_ENTRIES_MAX),
             claims: Claims::default(),
             deferred: BTreeSet::new(),
+            oversized: BTreeSet::new(),
+            outdated: HashMap::new(),
             is_deferring: false,
         }
     }
@@ -230,8 +244,8 @@ impl Model {
     }
 
     /// Defers changes of Services and slices. A Service's specs are computed on its next change
-    /// that is not deferred, or by [`Model::flush`]. Many changes of a large Service thus cost as
-    /// much as one.
+    /// that is not deferred, or by [`Model::flush`] or [`Model::flush_service`]. Many changes of a
+    /// large Service thus cost as much as one.
     pub fn defer(&mut self, is_deferring: bool) {
         self.is_deferring = is_deferring;
     }
@@ -240,8 +254,20 @@ impl Model {
     pub fn flush(&mut self) -> Outcome {
         self.is_deferring = false;
         let mut all = Outcome::default();
-        std::mem::take(&mut self.deferred).iter().for_each(|service| all.extend(self.refresh(service)));
+        while let Some(service) = self.deferred.first().cloned() {
+            all.extend(self.flush_service(&service));
+        }
         all
+    }
+
+    /// Computes the specs of a Service, if they are out of date.
+    pub fn flush_service(&mut self, service: &ObjectName) -> Outcome {
+        if self.is_deferred(service) { self.refresh_specs(service) } else { Outcome::default() }
+    }
+
+    /// Whether the specs of a Service are out of date.
+    pub fn is_deferred(&self, service: &ObjectName) -> bool {
+        self.deferred.contains(service)
     }
 
     fn unlink_slice(&mut self, name: &ObjectName, local: &mut Vec<(IpAddr, bool)>) -> Option<ObjectName> {
@@ -278,27 +304,55 @@ impl Model {
         }
     }
 
-    /// Computes the specs of a Service, and of those that its change admits or displaces.
+    /// Marks the specs of a Service as out of date, and computes them unless that is deferred.
     fn refresh(&mut self, service: &ObjectName) -> Outcome {
-        if self.is_deferring {
-            self.deferred.insert(service.clone());
-            return Outcome::default();
+        let is_new = self.deferred.insert(service.clone());
+        if !self.is_deferring {
+            return self.refresh_specs(service);
         }
-        self.deferred.remove(service);
-        let slices = self.slices.get(service).map(Vec::as_slice).unwrap_or_default();
-        let size = self.services.get(service).map_or(0, |decoded| entries(decoded, slices));
-        let others = self.quota.set(service, size);
-        let mut outcome = self.refresh_specs(service);
-        // The size of a deferred Service is not counted yet.
-        let others: Vec<_> = others.into_iter().filter(|other| !self.deferred.contains(&**other)).collect();
-        others.iter().for_each(|other| outcome.extend(self.refresh_specs(other)));
-        outcome
+        if is_new {
+            let held: Vec<_> = self.allocated(service).map(|key| (key, service.clone())).collect();
+            self.outdated.extend(held);
+        }
+        Outcome { deferred: Vec::from_iter(is_new.then(|| service.clone())), ..Outcome::default() }
     }
 
-    /// Computes the specs of a Service or a pod, and of those that gain or lose an address by it.
+    /// The cluster IPs, with port 0, and the node ports that a Service is served at.
+    fn allocated<'a>(&'a self, service: &'a ObjectName) -> impl Iterator<Item = (FrontendAddress, u16)> {
+        let frontends = specs_by(&self.specs, service).flat_map(|(_, spec)| &spec.frontends);
+        let keys = frontends.filter_map(|frontend| match frontend.address {
+            FrontendAddress::Ip(_) => Some((frontend.address, 0)),
+            FrontendAddress::Node => Some((frontend.address, frontend.port)),
+            _ => None,
+        });
+        keys.chain(self.health.get(service).map(|check| (FrontendAddress::Node, check.port)))
+    }
+
+    /// Takes the deferred Services that hold one of a Service's cluster IPs or node ports.
+    fn take_outdated(&mut self, service: &ObjectName) -> Vec<ObjectName> {
+        let keys: Vec<_> = self.allocated(service).take_while(|_| !self.outdated.is_empty()).collect();
+        keys.iter().filter_map(|key| self.outdated.remove(key)).filter(|other| other != service).collect()
+    }
+
+    /// Counts a Service's entries. Returns the others that its change admits or displaces.
+    fn admit(&mut self, service: &ObjectName, outcome: &mut Outcome) -> Vec<ObjectName> {
+        let slices = self.slices.get(service).map(Vec::as_slice).unwrap_or_default();
+        let size = self.services.get(service).map_or(0, |decoded| entries(decoded, slices));
+        outcome.entries += size.max(self.quota.size(service));
+        let fits = size <= SERVICE_ENTRIES_MAX;
+        let _changed = if fits { self.oversized.remove(service) } else { self.oversized.insert(service.clone()) };
+        self.quota.set(service, if fits { size } else { 0 }).into_iter().map(Arc::unwrap_or_clone).collect()
+    }
+
+    /// Computes the specs of a Service or a pod, and of those that gain or lose room or an address
+    /// by it. No two specs have the same frontend afterwards, even if Services are deferred.
     fn refresh_specs(&mut self, owner: &ObjectName) -> Outcome {
         let (mut all, mut owners) = (Outcome::default(), BTreeSet::from([owner.clone()]));
         while let Some(owner) = owners.pop_first() {
+            if self.deferred.remove(&owner) {
+                owners.extend(self.take_outdated(&owner));
+            }
+            owners.extend(self.admit(&owner, &mut all));
             let (mut next, created_s) = match host_port::pod_of(&owner) {
                 Some(pod) => {
                     let specs = |ports| host_port::specs_of(&pod, ports, &self.node.addresses, &mut all.problems);
@@ -307,11 +361,10 @@ impl Model {
                 None => (self.service_specs(&owner, &mut all), self.services.get(&owner).map_or(0, |it| it.created_s)),
             };
             let held = specs_by(&self.specs, &owner).map(|(_, spec)| &**spec);
-            let others = self.claims.set((&owner, created_s), held, next.values());
-            // A deferred Service is updated by the flush.
-            owners.extend(others.into_iter().filter(|other| !self.deferred.contains(other)));
+            owners.extend(self.claims.set((&owner, created_s), held, next.values()));
             all.problems.extend(self.remove_taken(&owner, &mut next));
             all.changes.extend(self.replace_specs(&owner, next));
+            owners.extend(self.take_outdated(&owner));
         }
         all
     }
@@ -333,7 +386,9 @@ impl Model {
 
     /// The specs that a Service asks for. Its health check and problems are added to `outcome`.
     fn service_specs(&mut self, service: &ObjectName, outcome: &mut Outcome) -> BTreeMap<PortName, ServiceSpec> {
-        let problem = self.quota.refusal(service).map(|refusal| {
+        let oversized = || format!("more than the limit of {SERVICE_ENTRIES_MAX} entries for one Service are needed");
+        let refusal = self.quota.refusal(service).map(|refusal| refusal.to_string());
+        let problem = self.oversized.contains(service).then(oversized).or(refusal).map(|refusal| {
             let cause = Cause::Limit(format!("for its frontends and backends, {refusal}; the Service is not served"));
             Problem::limit("Service", service, "spec.ports", cause)
         });
@@ -383,6 +438,8 @@ impl Outcome {
         self.health.extend(other.health);
         self.local.extend(other.local);
         self.problems.extend(other.problems);
+        self.deferred.extend(other.deferred);
+        self.entries += other.entries;
     }
 }
 
@@ -418,7 +475,7 @@ fn specs_by<'a>(
     specs.range(first..).take_while(move |(name, _)| name.service == *owner)
 }
 
-/// An upper bound of the entries of a Service. Counting stops soon after the namespace's limit.
+/// An upper bound of the entries of a Service. Counting stops soon after its limit.
 fn entries(service: &Decoded, slices: &[(String, Slice)]) -> u64 {
     let (mut total, has_weights) = (0, slices.iter().any(|(_, slice)| slice.has_weights()));
     for port in &service.ports {
@@ -430,7 +487,7 @@ fn entries(service: &Decoded, slices: &[(String, Slice)]) -> u64 {
         let frontends = service.frontends(port).count() + service.sources(port).count();
         let specs = if is_split(service, port) { 2 } else { 1 };
         total += (specs * (frontends * FRONTEND_ENTRIES + backends + slots.div_ceil(MAGLEV_SLOTS))) as u64;
-        if total > NAMESPACE_SERVICE_ENTRIES_MAX {
+        if total > SERVICE_ENTRIES_MAX {
             break;
         }
     }

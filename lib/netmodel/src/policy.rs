@@ -11,7 +11,7 @@ mod scope;
 mod state;
 
 pub use cluster::{ClusterNetworkPolicy, ClusterPolicySpec, NODE_POLICY_PREFIX};
-pub use model::{HAS_POLICIES, PolicyModel};
+pub use model::{HAS_POLICIES, ON_OTHER_NODE, PolicyModel};
 pub use parse::AUDIT;
 pub use row::{Action, Block, Direction, Enforcement, Ports, Row, RowKey, Rule, Tier};
 pub use scope::{PodGroup, PolicyScope};

@@ -48,7 +48,7 @@ impl Quota {
     /// Sets the size of an object; 0 removes it. Returns the other objects that may have been
     /// admitted or displaced.
     pub fn set(&mut self, name: &ObjectName, size: u64) -> BTreeSet<Arc<ObjectName>> {
-        if self.sizes.get(name).copied().unwrap_or(0) == size {
+        if self.size(name) == size {
             return BTreeSet::new();
         }
         let namespace = self.namespaces.entry(name.namespace.clone()).or_insert_with(|| Level::new(self.namespace_max));
@@ -77,6 +77,11 @@ impl Quota {
         }
         moved.extend(self.total.balance());
         moved.into_iter().map(|(_, other)| other).filter(|other| **other != *name).collect()
+    }
+
+    /// The size of an object, whether it is admitted or not.
+    pub(crate) fn size(&self, name: &ObjectName) -> u64 {
+        self.sizes.get(name).copied().unwrap_or(0)
     }
 
     /// `None` if the object is admitted, or needs no entries.

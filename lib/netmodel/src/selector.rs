@@ -38,6 +38,11 @@ impl Selector {
         self.requirements.len()
     }
 
+    /// The cost of matching and comparing it: one for each requirement, and for each 16 values.
+    pub(crate) fn cost(&self) -> usize {
+        self.requirements.iter().map(|(_, _, values)| 1 + values.len() / 16).sum()
+    }
+
     pub(crate) fn matches(&self, labels: &Labels) -> bool {
         let value = |key: &str| labels.get(key).map(String::as_str);
         self.requirements.iter().all(|(operator, key, values)| operator.holds_in_set(value(key), values))

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use skep_abi::{
-    ACTION_ACCEPT, ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCK_OF_NAMESPACES, BLOCKS, Be16,
-    BlockKey, BlockPrefix, EP_EGRESS, EP_INGRESS, IDENTITIES, Ip, POLICY, POLICY_AUDIT, POLICY_BITS_PEER,
-    POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyKey, PolicyPrefix, PolicyRow, PolicyRule, TIER_ADMIN,
-    TIER_BASELINE, TIER_DEFAULT, TIER_NETWORK_POLICY,
+    ACTION_ACCEPT, ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCKS, Be16, BlockKey, BlockPrefix,
+    EP_EGRESS, EP_INGRESS, IDENTITIES, Ip, POLICY, POLICY_AUDIT, POLICY_BITS_PEER, POLICY_BITS_PROTO, POLICY_EGRESS,
+    POLICY_INGRESS, Peer, PolicyKey, PolicyPrefix, PolicyRow, PolicyRule, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT,
+    TIER_NETWORK_POLICY,
 };
 use skep_netmodel::{
     Action, Block, Direction, Enforcement, PeerIds, PolicyDelta, PolicyState, Row, RowKey, Rule, Tier,
@@ -228,9 +228,9 @@ fn encode_peer(ids: PeerIds) -> Peer {
     Peer { identity: ids.identity, namespace: ids.namespace }
 }
 
-fn encode_block(&Block { is_cluster, net }: &Block) -> BlockPrefix {
+fn encode_block(&Block { namespace, net }: &Block) -> BlockPrefix {
     let family_bits = if net.network().is_ipv4() { Ip::MAPPED_BITS } else { 0 };
-    let owner = if is_cluster { BLOCK_OF_CLUSTER } else { BLOCK_OF_NAMESPACES };
+    let owner = namespace.unwrap_or(BLOCK_OF_CLUSTER);
     let bits = BLOCK_BITS_OWNER + family_bits + u32::from(net.prefix_len());
     BlockPrefix { bits, key: BlockKey { owner, addr: net.network().into() } }
 }

@@ -252,7 +252,7 @@ mod tests {
             RowKey { subject: 20, direction: Direction::Egress, is_audit: false, peer: 0, ports: Ports::ANY },
             row,
         );
-        state.blocks.insert(Block { is_cluster: false, net: "10.0.0.0/8".parse().unwrap() }, 22);
+        state.blocks.insert(Block { namespace: Some(19), net: "10.0.0.0/8".parse().unwrap() }, 22);
         state.endpoints.insert([10, 42, 0, 2].into(), Enforcement::BOTH);
         state
     }

@@ -619,3 +619,25 @@ fn an_address_conflict_is_reported() {
     let problems: Vec<_> = outcome.problems.iter().map(|it| (it.object.name.as_str(), &it.cause)).collect();
     assert_eq!(problems, [("second", &Cause::Taken("198.51.100.1:80/TCP".to_owned()))]);
 }
+
+#[test]
+fn a_service_beyond_its_own_limit_is_not_served() {
+    let (mut model, most) = (Model::new(node()), SERVICE_ENTRIES_MAX as usize / FRONTEND_ENTRIES);
+    for (ports, served) in [(most + 1, 0), (most, most)] {
+        let outcome = model.upsert_service(&wide("shop", "web", ports as _, json!({})));
+        assert_eq!((outcome.problems.is_empty(), frontends(&model)), (served > 0, served));
+    }
+}
+
+#[test]
+fn a_deferred_service_gives_up_its_address_when_another_gets_it() {
+    for [old, new] in [[["10.96.0.1", "", ""]; 2], ["10.96.0.1", "10.96.0.2"].map(|ip| [ip, "198.51.100.1", ""])] {
+        let mut model = Model::new(node());
+        model.upsert_service(&claimant("old", 2, old));
+        model.defer(true);
+        model.remove_service("shop", "old");
+        let deferred = model.upsert_service(&claimant("new", 1, new)).deferred;
+        assert_eq!(text(&model.flush_service(&deferred[0]))[1], "remove shop/old");
+        assert!(model.deferred.is_empty() && model.outdated.is_empty());
+    }
+}

@@ -7,7 +7,6 @@ use ipnet::{IpNet, Ipv4Net};
 
 use crate::ObjectName;
 use crate::identity::{Identity, Labels};
-use crate::policy::Block;
 use crate::selector::Selector;
 
 /// A peer of a rule.
@@ -27,8 +26,9 @@ pub(crate) enum GroupKey {
     Namespaces(Selector),
     /// The selected identities.
     Pods { scope: Scope, pods: Selector },
-    /// The address blocks inside `cidr` and outside the exceptions.
-    Block { is_cluster: bool, cidr: IpNet, except: Vec<IpNet> },
+    /// The address blocks inside `cidr` and outside the exceptions, which are sorted and disjoint.
+    /// The namespace is that of the policy, and may be empty.
+    Block { namespace: String, cidr: IpNet, except: Vec<IpNet> },
     /// A domain name or a wildcard, in lower case. It has an id of its own.
     Domain(String),
 }
@@ -46,7 +46,33 @@ pub(crate) enum Scope {
 #[derive(Debug, Default)]
 pub(crate) struct Group {
     pub(crate) members: BTreeSet<u32>,
+    /// The members that are identities, by namespace.
+    pub(crate) identities: BTreeMap<String, BTreeSet<u32>>,
     pub(crate) users: BTreeMap<ObjectName, usize>,
+}
+
+impl Group {
+    /// Adds or removes an identity. Returns whether that changed the group.
+    pub(crate) fn set_identity(&mut self, namespace: &str, id: u32, is_member: bool) -> bool {
+        if is_member {
+            return self.members.insert(id) && self.identities.entry(namespace.to_owned()).or_default().insert(id);
+        }
+        if self.identities.get_mut(namespace).is_some_and(|all| all.remove(&id) && all.is_empty()) {
+            self.identities.remove(namespace);
+        }
+        self.members.remove(&id)
+    }
+}
+
+impl Scope {
+    /// Whether it has the pods of a namespace.
+    pub(crate) fn has(&self, namespace: &str, labels: &Labels) -> bool {
+        match self {
+            Self::Own(own) => own == namespace,
+            Self::Selected(selector) => selector.matches(labels),
+            Self::Node => false,
+        }
+    }
 }
 
 impl Peer {
@@ -85,29 +111,23 @@ impl GroupKey {
     /// Whether an identity is a member; `labels` are its namespace's.
     pub(crate) fn has_identity(&self, identity: &Identity, labels: &Labels) -> bool {
         let Self::Pods { scope, pods } = self else { return false };
-        let in_scope = match scope {
-            Scope::Own(own) => *own == identity.namespace,
-            Scope::Selected(selector) => selector.matches(labels),
-            Scope::Node => false,
-        };
-        in_scope && pods.matches(&identity.labels)
+        scope.has(&identity.namespace, labels) && pods.matches(&identity.labels)
     }
 
-    /// Whether an address block is a member. A block covers the addresses that are in no smaller
-    /// block.
-    pub(crate) fn has_block(&self, block: &Block) -> bool {
-        let Self::Block { is_cluster, cidr, except } = self else { return false };
-        let contains = |net: &IpNet| net.contains(&block.net);
-        *is_cluster == block.is_cluster && contains(cidr) && !except.iter().any(contains)
+    /// Whether an address block of the same owner is a member. A block covers the addresses that
+    /// are in no smaller block.
+    pub(crate) fn has_block(&self, net: &IpNet) -> bool {
+        let Self::Block { cidr, except, .. } = self else { return false };
+        let nearest = except[..except.partition_point(|one| one <= net)].last();
+        cidr.contains(net) && !nearest.is_some_and(|one| one.contains(net))
     }
 
     /// The address blocks that it needs. The kernel has IPv4 addresses as mapped ones, so an IPv6
     /// network that contains those needs a block for them too, which is no member.
-    pub(crate) fn blocks(&self) -> Vec<Block> {
-        let Self::Block { is_cluster, cidr, except } = self else { return Vec::new() };
+    pub(crate) fn blocks(&self) -> Vec<IpNet> {
+        let Self::Block { cidr, except, .. } = self else { return Vec::new() };
         let mapped = IpAddr::V6(Ipv4Addr::UNSPECIFIED.to_ipv6_mapped());
         let ipv4 = cidr.contains(&mapped).then(|| IpNet::V4(Ipv4Net::default()));
-        let nets = [*cidr].into_iter().chain(except.iter().copied()).chain(ipv4);
-        nets.map(|net| Block { is_cluster: *is_cluster, net }).collect()
+        [*cidr].into_iter().chain(except.iter().copied()).chain(ipv4).collect()
     }
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
-use self::admit::Quotas;
+use self::admit::{Charge, Quotas};
 use crate::identity::{Identity, Ids, Labels, NODE, shorten};
 use crate::policy::group::{Group, GroupKey};
 use crate::policy::parse::{Policy, parse, parse_cluster};
@@ -27,6 +27,10 @@ const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 /// The annotation of a Namespace that policies concern, which the model may not have been given.
 /// Pods of such a namespace are isolated while they are not known. Only the network stream sets it.
 pub const HAS_POLICIES: &str = "network.skep.io/has-policies";
+
+/// The annotation of a Pod of another node, whose policies the model has not been given. A local
+/// sandbox with that name belongs to a deleted pod, and is unknown. Only the network stream sets it.
+pub const ON_OTHER_NODE: &str = "network.skep.io/on-other-node";
 
 /// Policies, Pods and Namespaces, and the tables derived from them.
 #[derive(Debug)]
@@ -45,6 +49,8 @@ pub struct PolicyModel {
     policies: BTreeMap<ObjectName, PolicyEntry>,
     groups: BTreeMap<GroupKey, Group>,
     blocks: BTreeMap<Block, BlockEntry>,
+    /// Namespaces whose groups of address blocks are out of date.
+    stale_blocks: BTreeSet<String>,
     subjects: BTreeMap<u32, Subject>,
     /// Identities whose rows must be compiled again.
     dirty: BTreeMap<u32, Dirty>,
@@ -52,16 +58,21 @@ pub struct PolicyModel {
     /// Policies that `peer_quota` rejected. In `policies`, their rules have failed closed.
     parked: BTreeMap<ObjectName, Policy>,
     row_quota: Quotas,
-    /// The namespaces that `row_quota` charges for the rows of each policy.
-    charged: BTreeMap<ObjectName, BTreeSet<String>>,
+    /// The rows for peers in other namespaces, named by the subjects' and the peers' namespace.
+    foreign_quota: Quotas,
+    /// The peers' namespaces that it refuses, by the subjects': for NetworkPolicies, and for the
+    /// cluster's.
+    refused_peers: [BTreeMap<String, BTreeSet<String>>; 2],
+    /// What each policy is charged in these two quotas.
+    charged: BTreeMap<ObjectName, Charge>,
     /// Policies whose size in `row_quota` is out of date.
     uncounted: BTreeSet<ObjectName>,
     /// TCP ports that no NodeNetworkPolicy closes, besides the defaults and the servers'.
     failsafe: Vec<u16>,
     /// Whether all policies and pods are known.
     complete: bool,
-    /// Whether a list is being applied, whose rows are compiled once at its end.
-    is_relisting: bool,
+    /// Whether a [batch](Self::batch) is being applied.
+    is_in_batch: bool,
 }
 
 #[derive(Debug, Default)]
@@ -79,6 +90,8 @@ struct NamespaceEntry {
 struct PodEntry {
     identity: u32,
     addresses: Vec<IpAddr>,
+    /// See [`ON_OTHER_NODE`].
+    is_remote: bool,
 }
 
 #[derive(Debug)]
@@ -131,16 +144,19 @@ impl PolicyModel {
             policies: BTreeMap::new(),
             groups: BTreeMap::new(),
             blocks: BTreeMap::new(),
+            stale_blocks: BTreeSet::new(),
             subjects: BTreeMap::new(),
             dirty: BTreeMap::new(),
             peer_quota: Quotas::of_peers(),
             parked: BTreeMap::new(),
             row_quota: Quotas::of_rows(),
+            foreign_quota: Quotas::of_rows(),
+            refused_peers: Default::default(),
             charged: BTreeMap::new(),
             uncounted: BTreeSet::new(),
             failsafe: Vec::new(),
             complete: false,
-            is_relisting: false,
+            is_in_batch: false,
         }
     }
 
@@ -160,6 +176,15 @@ impl PolicyModel {
         std::mem::take(&mut self.tables.delta)
     }
 
+    /// Makes several changes, and compiles their rows once. However many objects of a namespace
+    /// change, the rows then cost at most that namespace's quota.
+    pub fn batch(&mut self, changes: impl FnOnce(&mut Self)) {
+        let outer = std::mem::replace(&mut self.is_in_batch, true);
+        changes(self);
+        self.is_in_batch = outer;
+        self.compile();
+    }
+
     /// The addresses of a pod of the cluster.
     pub fn pod_addresses(&self, namespace: &str, name: &str) -> Vec<IpAddr> {
         let name = ObjectName::new(namespace, name);
@@ -168,8 +193,8 @@ impl PolicyModel {
 
     /// The NetworkPolicies that isolate a pod of this node in a direction, as `namespace/name`.
     pub fn policies_of(&self, pod: IpAddr, direction: Direction) -> Vec<String> {
-        let entry = self.attached.get(&pod).and_then(|name| self.pods.get(name));
-        let Some(subject) = entry.and_then(|entry| self.subjects.get(&entry.identity)) else { return Vec::new() };
+        let identity = self.attached.get(&pod).and_then(|name| self.local_identity(name));
+        let Some(subject) = identity.and_then(|id| self.subjects.get(&id)) else { return Vec::new() };
         let isolates =
             |policy: &Policy| policy.tier == Tier::NetworkPolicy && policy.enforced.is(direction) && !policy.is_audit;
         let names =
@@ -293,6 +318,14 @@ impl PolicyModel {
         self.tables.set_name(id, None);
     }
 
+    /// The id of a namespace, whose object may not exist.
+    fn ensure_namespace(&mut self, name: &str) -> u32 {
+        if !self.namespaces.contains_key(name) {
+            self.set_namespace(name, default_labels(name), false);
+        }
+        self.namespaces.get(name).map_or(0, |entry| entry.id)
+    }
+
     fn set_namespace(&mut self, name: &str, labels: Labels, exists: bool) {
         if !self.namespaces.contains_key(name) {
             let id = self.allocate_id(&namespace_text(name));
@@ -323,12 +356,12 @@ impl PolicyModel {
 
     fn drop_namespace_if_unused(&mut self, name: &str) {
         let Some(entry) = self.namespaces.get(name) else { return };
-        if entry.exists || !entry.identities.is_empty() {
+        if entry.exists || !entry.identities.is_empty() || self.block_groups(name).next().is_some() {
             return;
         }
         let id = entry.id;
         self.namespaces.remove(name);
-        self.remove_from_groups(id);
+        self.remove_from_groups(name, id);
         self.release_id(id, &namespace_text(name));
     }
 

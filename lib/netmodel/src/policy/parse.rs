@@ -17,6 +17,11 @@ use crate::{Cause, ObjectName, Problem};
 /// The annotation of a policy that only reports what it would deny, if it is `true`.
 pub const AUDIT: &str = "network.skep.io/audit";
 
+/// The requirements in a NetworkPolicy's `spec.podSelector`. A policy with more isolates all pods
+/// of its namespace, allows nothing, and gets an Event.
+#[doc(alias = "limit")]
+pub(crate) const SUBJECT_REQUIREMENTS_MAX: usize = 64;
+
 /// A policy of either kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Policy {
@@ -57,7 +62,10 @@ impl Policy {
 
     /// The same policy with rules that have all failed closed.
     pub(crate) fn closed(&self) -> Self {
-        let closed = |rules: &[PolicyRule]| rules.iter().map(|rule| PolicyRule::closed(rule.action)).collect();
+        let closed = |rules: &[PolicyRule]| match self.tier {
+            Tier::NetworkPolicy => Vec::new(),
+            _ => rules.iter().map(|rule| PolicyRule::closed(rule.action)).collect(),
+        };
         let (subjects, failsafe) = (self.subjects.clone(), self.failsafe.clone());
         Self { subjects, failsafe, ingress: closed(&self.ingress), egress: closed(&self.egress), ..*self }
     }
@@ -123,6 +131,14 @@ pub(crate) fn parse(policy: &NetworkPolicy, name: &ObjectName, problems: &mut Ve
         egress: Vec::new(),
         failsafe: Vec::new(),
     };
+    if parsed.subjects.pods.len() > SUBJECT_REQUIREMENTS_MAX {
+        let text = format!(
+            "exceeds the limit of {SUBJECT_REQUIREMENTS_MAX} requirements; the policy isolates all pods of its \
+             namespace and allows nothing"
+        );
+        reporter.problems.push(Problem::limit("NetworkPolicy", name, "spec.podSelector", Cause::Limit(text)));
+        return Some(Policy { subjects: PodGroup::of_namespace(&name.namespace), ..parsed });
+    }
     for (index, rule) in ingress.iter().enumerate().filter(|_| enforced.ingress) {
         let at = format!("spec.ingress[{index}]");
         let peers = peers(rule.from.as_deref(), &format!("{at}.from"), &mut reporter);
@@ -182,8 +198,8 @@ fn peer(peer: &NetworkPolicyPeer, field: &str, reporter: &mut Reporter<'_>) -> O
             except.push(net(text, || format!("{field}.ipBlock.except[{index}]"), reporter)?);
         }
         except.sort_unstable();
-        except.dedup();
-        return Some(Peer::Group(GroupKey::Block { is_cluster: false, cidr, except }));
+        except.dedup_by(|later, earlier| earlier.contains(&*later));
+        return Some(Peer::Group(GroupKey::Block { namespace: reporter.name.namespace.clone(), cidr, except }));
     }
     let namespaces = selector(peer.namespace_selector.as_ref(), &format!("{field}.namespaceSelector"), reporter)?;
     let pods = selector(peer.pod_selector.as_ref(), &format!("{field}.podSelector"), reporter)?;

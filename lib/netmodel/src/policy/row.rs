@@ -102,12 +102,12 @@ pub struct Row {
     pub other: Option<Rule>,
 }
 
-/// An address block. It covers the addresses that are in no smaller block of its kind.
+/// An address block. It covers the addresses that are in no smaller block of its owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Block {
-    /// Whether it is a peer in ClusterNetworkPolicies. These have their own blocks, so that a
-    /// tenant cannot multiply their rows.
-    pub is_cluster: bool,
+    /// The id of the namespace whose policies have it; `None` for ClusterNetworkPolicies. Each has
+    /// its own blocks, so that nobody can multiply another's rows.
+    pub namespace: Option<u32>,
     /// The network.
     pub net: IpNet,
 }

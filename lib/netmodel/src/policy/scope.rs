@@ -77,18 +77,14 @@ impl PodGroup {
         self.namespace().map_or_else(Self::all, Self::of_namespace)
     }
 
-    /// The number of requirements in its selectors, which is the cost of a match.
+    /// The cost of its selectors, which is about their number of requirements.
     pub fn cost(&self) -> usize {
-        self.pods.len() + if let Scope::Selected(selector) = &self.scope { selector.len() } else { 0 }
+        self.pods.cost() + if let Scope::Selected(selector) = &self.scope { selector.cost() } else { 0 }
     }
 
     /// Whether pods of this namespace can be members.
     pub fn has_namespace(&self, name: &str, labels: &Labels) -> bool {
-        match &self.scope {
-            Scope::Own(own) => own == name,
-            Scope::Selected(selector) => selector.matches(labels),
-            Scope::Node => false,
-        }
+        self.scope.has(name, labels)
     }
 
     /// Whether a pod in one of the group's namespaces is a member.

@@ -1,6 +1,7 @@
 //! The compiled rows give the same verdicts as the reference, in any order of events.
 
 mod cluster;
+mod tenants;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -31,8 +32,8 @@ fn verdict_in(state: &PolicyState, audits: bool, (from, to, proto, port): (IpAdd
         if let Some(ids) = state.peers.get(&other) {
             peers.extend([ANY_POD, ids.namespace, ids.identity]);
         }
-        for is_cluster in [false, true] {
-            let holds = state.blocks.iter().filter(|(it, _)| it.is_cluster == is_cluster && it.net.contains(&other));
+        for namespace in [state.peers.get(&own).map(|ids| ids.namespace), None] {
+            let holds = state.blocks.iter().filter(|(it, _)| it.namespace == namespace && it.net.contains(&other));
             peers.extend(holds.max_by_key(|(block, _)| block.net.prefix_len()).map(|(_, id)| *id));
         }
         let has = |key: &RowKey| (key.subject, key.direction, key.is_audit) == (subject, direction, true);
@@ -409,7 +410,8 @@ fn refused(model: &mut PolicyModel) -> Vec<String> {
 fn a_policy_with_too_many_peers_isolates_and_allows_nothing_until_there_is_room() {
     let (mut model, most) = (with_pod(), model::admit::NAMESPACE_POLICY_PEERS_MAX);
     let allows = |model: &PolicyModel, from| verdict(model.state(), host(from).into(), address(1), 6, 1);
-    let except: Vec<String> = (1..most).map(|number| format!("{}/32", host(number))).collect();
+    let except: Vec<String> =
+        (1..most - model::admit::EXCEPT_PEERS as u64).map(|number| format!("{}/32", host(number))).collect();
     model.upsert_policy(&allowing("large", [json!({"ipBlock": {"cidr": "198.18.0.0/16", "except": except}})], 1));
     assert!(refused(&mut model).is_empty() && allows(&model, most));
     model.upsert_policy(&allowing("small", hosts(1), 1));

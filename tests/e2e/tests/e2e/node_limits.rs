@@ -32,9 +32,9 @@ fn objects_beyond_the_limits_get_events_and_others_are_served() -> Result<()> {
         ("files", "exceeds the limit of 67108864 bytes for the files in a pod's volumes"),
         ("containers", "129 entries exceed the limit of 128"),
         ("frontends", "spec.externalIPs and status.loadBalancer.ingress: 129 entries times 128 ports exceed"),
-        ("backends", "the limit for the namespace is 2097152"),
+        ("backends", "the limit of 300000 entries for one Service"),
         ("hook", "Container started"),
-        ("rows", "the limit for the namespace is 524288"),
+        ("rows", "the limit for the namespace is 65536"),
     ] {
         wait_for_event(&test, object, text)?;
     }
@@ -153,10 +153,10 @@ fn ports(len: u32) -> Value {
 
 fn large_services() -> Vec<Value> {
     let frontends = json!({"ports": ports(128), "externalIPs": addresses(129).collect::<Value>()});
-    let mut backends = object("v1", "Service", "backends", json!({"ports": ports(64)}));
+    let mut backends = object("v1", "Service", "backends", json!({"ports": ports(9)}));
     backends["metadata"]["annotations"] = json!({"service.skep.io/lb-algorithm": "maglev"});
     let slice = json!({
-        "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4", "ports": ports(64),
+        "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4", "ports": ports(9),
         "metadata": {"name": "backends-1", "labels": {"kubernetes.io/service-name": "backends"}},
         "endpoints": addresses(700).map(|address| json!({"addresses": [address]})).collect::<Value>(),
     });
@@ -165,7 +165,7 @@ fn large_services() -> Vec<Value> {
 
 fn large_policy() -> Value {
     let from: Value = addresses(513).map(|address| json!({"ipBlock": {"cidr": format!("{address}/32")}})).collect();
-    let ports: Value = (1..=1_024).map(|port| json!({"port": port})).collect();
+    let ports: Value = (1..=128).map(|port| json!({"port": port})).collect();
     let spec = json!({"podSelector": {}, "ingress": [{"from": from, "ports": ports}]});
     object("networking.k8s.io/v1", "NetworkPolicy", "rows", spec)
 }

@@ -3,14 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Dirty, PolicyEntry, PolicyModel, groups_of};
-use crate::policy::group::{GroupKey, Peer};
-use crate::policy::parse::{Policy, PolicyRule};
-use crate::{Cause, ObjectName, Problem, Quota, Refusal};
+use crate::policy::group::{GroupKey, Peer, Scope};
+use crate::policy::parse::Policy;
+use crate::{Cause, ObjectName, Problem, Quota, Refusal, Tier};
 
-/// The peers of the NetworkPolicies of one namespace. Each `except` of an `ipBlock` counts as a
-/// peer. Beyond the limit, the largest policies allow nothing and get an Event.
+/// The peers of the NetworkPolicies of one namespace on a node. An `ipBlock` with `except` counts
+/// as 32, plus one for each network. Selectors count once for each requirement, or 8 times with a
+/// `namespaceSelector`. Four rules or repeated peers count as one. Beyond the limit, the largest
+/// policies allow nothing and get an Event.
 #[doc(alias = "limit")]
 pub(crate) const NAMESPACE_POLICY_PEERS_MAX: u64 = 1 << 13;
+/// Only blocks with exceptions can be many and each contain all other blocks.
+pub(crate) const EXCEPT_PEERS: usize = 32;
+/// Such a selector is matched against the pods of all namespaces.
+pub(crate) const NAMESPACE_SELECTOR_PEERS: usize = 8;
 /// The peers of the NetworkPolicies of all namespaces. Beyond the limit, the largest policies allow
 /// nothing and get an Event.
 #[doc(alias = "limit")]
@@ -18,9 +24,11 @@ const NODE_POLICY_PEERS_MAX: u64 = 1 << 18;
 /// The rows that the NetworkPolicies of one namespace have on a node: selected identities on the
 /// node, times the identities, namespaces and address blocks that peers match, times ports. A port
 /// range takes up to 30 rows. Beyond the limit, the largest policies allow nothing on that node and
-/// get an Event. A pod with a policy in audit mode has each row twice, which is not counted.
+/// get an Event. A pod with a policy in audit mode has each row twice, which is not counted. The
+/// identities of other namespaces have a separate quota of the same size. Beyond that, the
+/// namespaces that need the most rows match no pod selector, and a policy gets an Event.
 #[doc(alias = "limit")]
-pub(crate) const NAMESPACE_POLICY_ROWS_MAX: u64 = 1 << 19;
+pub(crate) const NAMESPACE_POLICY_ROWS_MAX: u64 = 1 << 16;
 /// The rows that the NetworkPolicies of all namespaces have on a node. Beyond the limit, the
 /// largest policies allow nothing on that node and get an Event.
 #[doc(alias = "limit")]
@@ -35,7 +43,8 @@ const CLUSTER_POLICY_PEERS_MAX: u64 = 1 << 18;
 const DOMAIN_PEERS: usize = 16;
 /// The rows that ClusterNetworkPolicies have on a node for the pods of one namespace, counted like
 /// those of NetworkPolicies. Beyond the limit, the largest policies fail closed for these pods and
-/// get an Event.
+/// get an Event. If the identities of other namespaces exceed it, the rules fail closed only for
+/// the peers in the namespaces that need the most.
 #[doc(alias = "limit")]
 pub(crate) const CLUSTER_POLICY_NAMESPACE_ROWS_MAX: u64 = 1 << 20;
 /// The rows that ClusterNetworkPolicies have on a node. Beyond the limit, they fail closed for the
@@ -50,6 +59,30 @@ pub(super) struct Quotas {
     cluster: Quota,
 }
 
+/// An upper bound of a policy's rows, and of the time to build them.
+#[derive(Debug, Default)]
+pub(super) struct Charge {
+    /// The number of its subjects in each namespace.
+    subjects: BTreeMap<String, u64>,
+    /// The rows of one subject for the identities of each namespace.
+    identities: BTreeMap<String, u64>,
+    /// The other rows of one subject.
+    other: u64,
+}
+
+impl Charge {
+    /// The rows of one namespace's subjects for the identities of a namespace.
+    fn between(&self, subjects: &str, peers: &str) -> u64 {
+        self.subjects.get(subjects).zip(self.identities.get(peers)).map_or(0, |(len, rows)| len.saturating_mul(*rows))
+    }
+
+    /// The rows of one namespace's subjects that no other tenant can add to.
+    fn own(&self, namespace: &str) -> u64 {
+        let other = self.subjects.get(namespace).map_or(0, |len| len.saturating_mul(self.other));
+        other.saturating_add(self.between(namespace, namespace))
+    }
+}
+
 impl Quotas {
     pub(super) fn of_peers() -> Self {
         let namespaces = Quota::new(NAMESPACE_POLICY_PEERS_MAX, NODE_POLICY_PEERS_MAX);
@@ -62,7 +95,11 @@ impl Quotas {
     }
 
     fn of(&mut self, policy: &ObjectName) -> &mut Quota {
-        if policy.is_cluster_scoped() { &mut self.cluster } else { &mut self.namespaces }
+        self.of_kind(policy.is_cluster_scoped())
+    }
+
+    fn of_kind(&mut self, is_cluster: bool) -> &mut Quota {
+        if is_cluster { &mut self.cluster } else { &mut self.namespaces }
     }
 }
 
@@ -92,15 +129,28 @@ impl PolicyModel {
 
     /// Counts the rows of the policies whose pods or peers have changed, before any row is built.
     pub(super) fn admit_rows(&mut self) {
-        let mut changed = BTreeSet::new();
+        let (mut changed, mut foreign) = (BTreeSet::new(), BTreeSet::new());
         for name in std::mem::take(&mut self.uncounted) {
-            for (namespace, rows) in self.rows_by_namespace(&name) {
-                let claim = ObjectName::new(namespace, &name.name);
-                let moved = self.row_quota.of(&name).set(&claim, rows);
-                let claims = moved.iter().map(|other| ObjectName::clone(other)).chain([claim]);
-                changed.extend(claims.map(|claim| (name.is_cluster_scoped(), claim)));
+            let (old, new) = (self.charged.remove(&name).unwrap_or_default(), self.charge_of(&name));
+            let all: BTreeSet<&String> = old.identities.keys().chain(new.identities.keys()).collect();
+            let differing = all.iter().copied().filter(|it| old.identities.get(*it) != new.identities.get(*it));
+            let differing: BTreeSet<&String> = differing.collect();
+            let set = |quota: &mut Quota, claim: ObjectName, rows| {
+                let moved = quota.set(&claim, rows).into_iter().map(|other| ObjectName::clone(&other));
+                moved.chain([claim]).map(|claim| (name.is_cluster_scoped(), claim))
+            };
+            for own in old.subjects.keys().chain(new.subjects.keys()).collect::<BTreeSet<_>>() {
+                changed.extend(set(self.row_quota.of(&name), ObjectName::new(own, &name.name), new.own(own)));
+                let peers = if old.subjects.get(own) == new.subjects.get(own) { &differing } else { &all };
+                for &peers in peers.iter().filter(|peers| **peers != own) {
+                    let (quota, claim) = (self.foreign_quota.of(&name), ObjectName::new(own, peers));
+                    let others = quota.size(&claim).saturating_sub(old.between(own, peers));
+                    foreign.extend(set(quota, claim, others.saturating_add(new.between(own, peers))));
+                }
             }
+            self.charged.extend((!new.subjects.is_empty()).then_some((name, new)));
         }
+        foreign.into_iter().for_each(|(is_cluster, claim)| self.admit_peers(is_cluster, &claim));
         for (is_cluster, claim) in changed {
             let name = ObjectName::new(if is_cluster { "" } else { &claim.namespace }, &claim.name);
             let refusal = self.row_quota.of(&name).refusal(&claim);
@@ -121,37 +171,68 @@ impl PolicyModel {
         }
     }
 
-    /// The rows of a policy by the namespace of their subjects, with 0 where it had some before.
-    fn rows_by_namespace(&mut self, name: &ObjectName) -> BTreeMap<String, u64> {
-        let mut rows: BTreeMap<String, u64> =
-            self.charged.remove(name).into_iter().flatten().map(|it| (it, 0)).collect();
-        let selected = self.subjects.iter().filter(|(_, subject)| subject.policies.contains(name));
-        let (mut each, mut namespaces) = (None, BTreeSet::new());
-        for namespace in selected.filter_map(|(id, _)| self.namespace_of(*id)) {
-            let sum = rows.entry(namespace.to_owned()).or_default();
-            *sum = sum.saturating_add(*each.get_or_insert_with(|| self.rows_len(name)));
-            namespaces.insert(namespace.to_owned());
-        }
-        self.charged.extend((!namespaces.is_empty()).then(|| (name.clone(), namespaces)));
-        rows
+    /// The namespaces whose identities get no rows for the subjects of a namespace.
+    pub(super) fn refused_peers(&self, is_cluster: bool, namespace: &str) -> Option<&BTreeSet<String>> {
+        self.refused_peers[usize::from(is_cluster)].get(namespace)
     }
 
-    /// An upper bound of a policy's rows for one subject, and of the time to build them.
-    fn rows_len(&self, name: &ObjectName) -> u64 {
-        let Some(entry) = self.policies.get(name) else { return 0 };
-        let members = |peer: &Peer| match peer {
-            Peer::Group(key) => self.groups.get(key).map_or(1, |group| group.members.len().max(1)),
-            Peer::Anyone | Peer::AnyPod => 1,
-        };
-        let product = |peers: &[Peer], ports: usize| match ports {
-            0 => 0,
-            _ => peers.iter().map(members).sum::<usize>().saturating_mul(ports),
-        };
-        let rows = |rule: &PolicyRule| {
-            product(&rule.peers, rule.blocks.len()).saturating_add(product(&rule.named_peers, rule.named.len()))
-        };
-        let rules = entry.policy.ingress.iter().chain(&entry.policy.egress);
-        rules.map(rows).fold(0, usize::saturating_add) as u64
+    /// Whether the cluster's policies refuse a namespace for a subject.
+    pub(super) fn has_refused_peers(&self, subject: u32) -> bool {
+        self.namespace_of(subject).is_some_and(|namespace| self.refused_peers(true, namespace).is_some())
+    }
+
+    /// Applies the decision on a claim in `foreign_quota`.
+    fn admit_peers(&mut self, is_cluster: bool, claim: &ObjectName) {
+        let (ObjectName { namespace: own, name: peers }, all) =
+            (claim, &mut self.refused_peers[usize::from(is_cluster)]);
+        let refusal = self.foreign_quota.of_kind(is_cluster).refusal(claim);
+        let mut refused = all.remove(own).unwrap_or_default();
+        let is_changed = if refusal.is_some() { refused.insert(peers.clone()) } else { refused.remove(peers) };
+        all.extend((!refused.is_empty()).then(|| (own.clone(), refused)));
+        if !is_changed {
+            return;
+        }
+        let subjects = self.subjects.keys().filter(|id| self.namespace_of(**id) == Some(own));
+        self.dirty.extend(subjects.map(|id| (*id, Dirty::All)).collect::<Vec<_>>());
+        let policies = self.charged.iter().filter(|(name, _)| name.is_cluster_scoped() == is_cluster);
+        if let Some((refusal, (name, _))) = refusal.zip(policies.max_by_key(|(_, charge)| charge.between(own, peers))) {
+            let kind = if is_cluster { "ClusterNetworkPolicy" } else { "NetworkPolicy" };
+            let cause = Cause::LocalLimit(format!(
+                "for the peers in namespace {peers} of the pods of namespace {own} on this node, {refusal}; rules \
+                 that select these peers by pod labels or named ports fail closed for them"
+            ));
+            self.tables.delta.problems.push(Problem::limit(kind, name, "spec.ingress and spec.egress", cause));
+        }
+    }
+
+    fn charge_of(&self, name: &ObjectName) -> Charge {
+        let mut charge = Charge::default();
+        let selected = self.subjects.iter().filter(|(_, subject)| subject.policies.contains(name));
+        for namespace in selected.filter_map(|(id, _)| self.namespace_of(*id)) {
+            *charge.subjects.entry(namespace.to_owned()).or_default() += 1;
+        }
+        let Some(entry) = self.policies.get(name).filter(|_| !charge.subjects.is_empty()) else { return charge };
+        // The ports of each distinct peer, and the number of its uses.
+        let mut uses = BTreeMap::<&Peer, (u64, u64)>::new();
+        for rule in entry.policy.ingress.iter().chain(&entry.policy.egress) {
+            for (peers, ports) in [(&rule.peers, rule.blocks.len()), (&rule.named_peers, rule.named.len())] {
+                for peer in peers {
+                    let sum = uses.entry(peer).or_default();
+                    *sum = (sum.0 + ports as u64, sum.1 + 1);
+                }
+            }
+        }
+        for (peer, (ports, count)) in uses {
+            let group = self.group_of(peer);
+            for (namespace, ids) in group.iter().flat_map(|group| &group.identities) {
+                *charge.identities.entry(namespace.clone()).or_default() += ports * ids.len() as u64;
+            }
+            charge.other += match peer {
+                Peer::Group(GroupKey::Pods { .. }) => count,
+                _ => ports * group.map_or(1, |group| group.members.len().max(1)) as u64,
+            };
+        }
+        charge
     }
 
     fn refuse(&mut self, name: &ObjectName, cause: fn(String) -> Cause, what: &str, refusal: Refusal) {
@@ -164,8 +245,20 @@ impl PolicyModel {
     }
 }
 
+/// The cost of keeping a policy's groups up to date.
 fn peers_len(policy: &Policy) -> u64 {
+    let len = |key: &GroupKey| match key {
+        GroupKey::Domain(_) => DOMAIN_PEERS,
+        _ if policy.tier != Tier::NetworkPolicy => key.blocks().len(),
+        GroupKey::Block { except, .. } => key.blocks().len() + if except.is_empty() { 0 } else { EXCEPT_PEERS },
+        GroupKey::Namespaces(selector) => selector.cost() * NAMESPACE_SELECTOR_PEERS,
+        GroupKey::Pods { scope: Scope::Selected(selector), pods } => {
+            (selector.cost() + pods.cost()) * NAMESPACE_SELECTOR_PEERS
+        }
+        GroupKey::Pods { pods, .. } => pods.cost(),
+        GroupKey::Namespace(_) => 1,
+    };
     let groups: BTreeSet<GroupKey> = groups_of(policy).into_iter().collect();
-    let len = |key: &GroupKey| if let GroupKey::Domain(_) = key { DOMAIN_PEERS } else { key.blocks().len().max(1) };
-    groups.iter().map(|key| len(key) as u64).sum()
+    let parts: usize = policy.ingress.iter().chain(&policy.egress).map(|rule| 1 + rule.peers.len()).sum();
+    (groups.iter().map(|key| len(key).max(1)).sum::<usize>() + parts.saturating_sub(groups.len()) / 4) as u64
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Dirty, PolicyModel, Subject};
 use crate::identity::{FAILSAFE, NODE};
 use crate::policy::failsafe::failsafe;
-use crate::policy::group::Peer;
+use crate::policy::group::{Group, GroupKey, Peer};
 use crate::policy::parse::{Policy, PolicyRule};
 use crate::policy::{Action, Direction, Enforcement, Ports, Row, RowKey, Rule, Tier};
 use crate::{ANY_POD, ANYONE, ObjectName};
@@ -20,18 +20,29 @@ const TABLES: [(Direction, bool); 4] =
 /// A peer, and the policies that may have rules for it; `None` for all.
 type Only<'a> = (u32, Option<&'a BTreeSet<ObjectName>>);
 
+/// The peers that get rows.
+#[derive(Clone, Copy, Default)]
+struct Filter<'a> {
+    /// `None` for all.
+    only: Option<u32>,
+    /// The namespaces whose identities exceed their quota.
+    refused: Option<&'a BTreeSet<String>>,
+}
+
 impl PolicyModel {
     /// Updates the rows of every changed identity.
     pub(super) fn compile(&mut self) {
-        if self.is_relisting {
+        if self.is_in_batch {
             return;
         }
+        self.update_block_groups();
         self.admit_rows();
         self.compile_node();
         let mut users = BTreeMap::new();
         for (subject, dirty) in std::mem::take(&mut self.dirty) {
             match dirty {
-                Dirty::Peers(peers) if peers.len() <= SINGLE_PEERS => {
+                // The Deny for a refused namespace depends on all its identities.
+                Dirty::Peers(peers) if peers.len() <= SINGLE_PEERS && !self.has_refused_peers(subject) => {
                     for peer in peers {
                         let users = users.entry(peer).or_insert_with(|| self.users_of(peer));
                         self.compile_rows(subject, Some((peer, users.as_ref())));
@@ -62,14 +73,18 @@ impl PolicyModel {
         (peer > ANY_POD).then(|| groups.flat_map(|group| group.users.keys().cloned()).collect())
     }
 
-    /// The peers of the rules that differ between two versions of a policy.
+    /// The peers of the rules that differ between two versions of a policy. Stops when there are
+    /// enough to have all rows compiled.
     pub(super) fn changed_peers(&self, old: &Policy, new: &Policy) -> BTreeSet<u32> {
         let mut peers = BTreeSet::new();
         for (old, new) in [(&old.ingress, &new.ingress), (&old.egress, &new.egress)] {
             let pairs = (0..old.len().max(new.len())).map(|index| [old.get(index), new.get(index)]);
             for rule in pairs.filter(|[old, new]| old != new).flatten().flatten() {
-                for list in [&rule.peers, &rule.named_peers] {
-                    self.each_peer(list, None, |peer| peers.extend([peer]));
+                for peer in rule.peers.iter().chain(&rule.named_peers) {
+                    self.each_peer(std::slice::from_ref(peer), Filter::default(), |peer| peers.extend([peer]));
+                    if peers.len() > SINGLE_PEERS {
+                        return peers.into_iter().take(SINGLE_PEERS + 1).collect();
+                    }
                 }
             }
         }
@@ -125,18 +140,20 @@ impl PolicyModel {
                 failsafe(direction, more.copied()).for_each(|ports| add(ANYONE, ports, rule));
             }
             let entries = entries.filter(|(name, _)| users.flatten().is_none_or(|users| users.contains(*name)));
-            for (_, entry) in entries.filter(|(_, entry)| isolating.is_none() || entry.policy.tier != Tier::Baseline) {
+            for (name, entry) in entries.filter(|(_, it)| isolating.is_none() || it.policy.tier != Tier::Baseline) {
+                let filter = Filter { only, refused: self.refused_peers(name.is_cluster_scoped(), namespace) };
                 let closed = entry.closed_in.contains(namespace).then(|| entry.policy.closed());
                 let Policy { tier, priority, ingress, egress, .. } = closed.as_ref().unwrap_or(&entry.policy);
                 for (index, rule) in if direction == Direction::Ingress { ingress } else { egress }.iter().enumerate() {
                     let index = u16::try_from(index).unwrap_or(u16::MAX);
                     let own = Rule { policy: entry.id, tier: *tier, priority: *priority, index, action: rule.action };
                     if !rule.blocks.is_empty() {
-                        self.each_peer(&rule.peers, only, |peer| {
+                        self.each_peer(&rule.peers, filter, |peer| {
                             rule.blocks.iter().for_each(|&ports| add(peer, ports, own));
                         });
                     }
-                    self.each_named(rule, direction, subject, only, |peer, ports| add(peer, ports, own));
+                    self.each_named(rule, direction, subject, filter, |peer, ports| add(peer, ports, own));
+                    self.each_refused(rule, filter, |peer| add(peer, Ports::ANY, Rule { action: Action::Deny, ..own }));
                 }
             }
         }
@@ -151,24 +168,42 @@ impl PolicyModel {
         rule: &PolicyRule,
         direction: Direction,
         subject: u32,
-        only: Option<u32>,
+        filter: Filter<'_>,
         mut add: impl FnMut(u32, Ports),
     ) {
-        for (name, proto) in &rule.named {
-            let wanted = (name.clone(), *proto);
-            self.each_peer(&rule.named_peers, only, |peer| {
-                let of = if direction == Direction::Ingress { subject } else { peer };
-                let number = self.identities.get(&of).and_then(|entry| entry.key.ports.get(&wanted));
-                if let Some(&port) = number {
-                    add(peer, Ports { proto: *proto, port, bits: 16 });
-                }
-            });
+        self.each_peer(&rule.named_peers, filter, |peer| {
+            let of = if direction == Direction::Ingress { subject } else { peer };
+            let Some(entry) = self.identities.get(&of) else { return };
+            for (named, &port) in rule.named.iter().filter_map(|named| entry.key.ports.get_key_value(named)) {
+                add(peer, Ports { proto: named.1, port, bits: 16 });
+            }
+        });
+    }
+
+    /// The ids of the refused namespaces for which a rule fails closed by denying everything.
+    fn each_refused(&self, rule: &PolicyRule, filter: Filter<'_>, mut visit: impl FnMut(u32)) {
+        let Some(refused) = filter.refused.filter(|_| rule.action != Action::Accept) else { return };
+        for group in rule.peers.iter().chain(&rule.named_peers).filter_map(|peer| self.group_of(peer)) {
+            let matched = refused.iter().filter(|name| group.identities.contains_key(*name));
+            matched.filter_map(|name| self.namespaces.get(name)).for_each(|entry| visit(entry.id));
         }
     }
 
-    fn each_peer(&self, peers: &[Peer], only: Option<u32>, mut visit: impl FnMut(u32)) {
+    pub(super) fn group_of(&self, peer: &Peer) -> Option<&Group> {
+        if let Peer::Group(key) = peer { self.groups.get(key) } else { None }
+    }
+
+    fn each_peer(&self, peers: &[Peer], Filter { only, refused }: Filter<'_>, mut visit: impl FnMut(u32)) {
+        if only.and_then(|id| Some(refused?.contains(self.namespace_of(id)?))) == Some(true) {
+            return;
+        }
         let nobody = BTreeSet::new();
         for peer in peers {
+            if let (Some(refused), None, Peer::Group(GroupKey::Pods { .. })) = (refused, only, peer) {
+                let all = self.group_of(peer).into_iter().flat_map(|group| &group.identities);
+                all.filter(|(name, _)| !refused.contains(*name)).flat_map(|(_, ids)| ids).for_each(|id| visit(*id));
+                continue;
+            }
             let (fixed, members) = match peer {
                 Peer::Anyone => (Some(ANYONE), &nobody),
                 Peer::AnyPod => (Some(ANY_POD), &nobody),

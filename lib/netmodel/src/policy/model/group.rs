@@ -14,13 +14,12 @@ impl PolicyModel {
     /// Adds a policy's use of a group.
     pub(super) fn reference_group(&mut self, key: &GroupKey, policy: &ObjectName) {
         if !self.groups.contains_key(key) {
-            key.blocks().into_iter().for_each(|block| self.reference_block(block));
+            self.change_blocks(key, Self::reference_block);
             if let GroupKey::Domain(pattern) = key {
                 let id = self.allocate_id(&domain_text(pattern));
                 self.tables.set_domain(pattern, Some(id));
             }
-            let members = self.members_of(key);
-            self.groups.insert(key.clone(), Group { members, ..Group::default() });
+            self.groups.insert(key.clone(), self.new_group(key));
         }
         if let Some(group) = self.groups.get_mut(key) {
             *group.users.entry(policy.clone()).or_default() += 1;
@@ -38,7 +37,8 @@ impl PolicyModel {
         }
         if group.users.is_empty() {
             self.groups.remove(key);
-            key.blocks().into_iter().for_each(|block| self.release_block(block));
+            self.change_blocks(key, Self::release_block);
+            self.drop_namespace_if_unused(&policy.namespace);
             if let GroupKey::Domain(pattern) = key
                 && let Some(&id) = self.tables.state.domains.get(pattern)
             {
@@ -54,18 +54,20 @@ impl PolicyModel {
         let Some(namespace) = self.namespaces.get(&entry.key.namespace) else { return };
         let mut changed = Vec::new();
         for (key, group) in &mut self.groups {
-            if key.has_identity(&entry.key, &namespace.labels) && group.members.insert(identity) {
+            if key.has_identity(&entry.key, &namespace.labels)
+                && group.set_identity(&entry.key.namespace, identity, true)
+            {
                 changed.extend(group.users.keys().cloned());
             }
         }
         self.mark_users(changed, identity);
     }
 
-    /// Removes an id from all groups.
-    pub(super) fn remove_from_groups(&mut self, id: u32) {
+    /// Removes a namespace, or one of its identities, from all groups.
+    pub(super) fn remove_from_groups(&mut self, namespace: &str, id: u32) {
         let mut changed = Vec::new();
         for group in self.groups.values_mut() {
-            if group.members.remove(&id) {
+            if group.set_identity(namespace, id, false) {
                 changed.extend(group.users.keys().cloned());
             }
         }
@@ -78,8 +80,9 @@ impl PolicyModel {
         let mut changed: Vec<(u32, Vec<ObjectName>)> = Vec::new();
         for (key, group) in &mut self.groups {
             let mut set = |id: u32, is: bool| {
-                let was = if is { !group.members.insert(id) } else { group.members.remove(&id) };
-                if was != is {
+                let is_changed =
+                    if is && id == namespace.id { group.members.insert(id) } else { group.set_identity(name, id, is) };
+                if is_changed {
                     changed.push((id, group.users.keys().cloned().collect()));
                 }
             };
@@ -101,41 +104,82 @@ impl PolicyModel {
         }
     }
 
-    fn members_of(&self, key: &GroupKey) -> BTreeSet<u32> {
-        match key {
+    /// Updates the groups of the namespaces whose address blocks have changed. Doing so for each
+    /// block would multiply a tenant's blocks by its policies.
+    pub(super) fn update_block_groups(&mut self) {
+        for namespace in std::mem::take(&mut self.stale_blocks) {
+            let Some(id) = self.namespaces.get(&namespace).map(|entry| entry.id) else { continue };
+            let mut users = BTreeSet::new();
+            for key in self.block_groups(&namespace).cloned().collect::<Vec<_>>() {
+                let members = self.blocks_in(Some(id), &key);
+                if let Some(group) = self.groups.get_mut(&key).filter(|group| group.members != members) {
+                    group.members = members;
+                    users.extend(group.users.keys().cloned());
+                }
+            }
+            let selected = self.subjects.iter().filter(|(_, subject)| !subject.policies.is_disjoint(&users));
+            self.dirty.extend(selected.map(|(&subject, _)| (subject, Dirty::All)));
+            self.uncounted.extend(users);
+        }
+    }
+
+    /// The groups of address blocks in the policies of a namespace.
+    pub(super) fn block_groups(&self, name: &str) -> impl Iterator<Item = &GroupKey> {
+        let first = GroupKey::Block { namespace: name.to_owned(), cidr: IpNet::default(), except: Vec::new() };
+        let later = self.groups.range(first..).map(|(key, _)| key);
+        later.take_while(move |key| matches!(key, GroupKey::Block { namespace, .. } if namespace == name))
+    }
+
+    fn new_group(&self, key: &GroupKey) -> Group {
+        let mut group = Group::default();
+        group.members = match key {
             GroupKey::Namespace(_) | GroupKey::Namespaces(_) => {
                 let found = self.namespaces.iter().filter(|(name, entry)| key.has_namespace(name, &entry.labels));
                 found.map(|(_, entry)| entry.id).collect()
             }
-            GroupKey::Pods { .. } => {
-                let is = |id: &&u32| {
-                    let entry = self.identities.get(id);
-                    let labels = entry.and_then(|entry| self.namespaces.get(&entry.key.namespace));
-                    entry.zip(labels).is_some_and(|(entry, ns)| key.has_identity(&entry.key, &ns.labels))
-                };
-                self.identities.keys().filter(is).copied().collect()
+            GroupKey::Pods { scope, pods } => {
+                let is = |id: &u32| self.identities.get(id).is_some_and(|entry| pods.matches(&entry.key.labels));
+                for (name, entry) in self.namespaces.iter().filter(|(name, entry)| scope.has(name, &entry.labels)) {
+                    let found: BTreeSet<u32> = entry.identities.iter().copied().filter(is).collect();
+                    group.identities.extend((!found.is_empty()).then(|| (name.clone(), found)));
+                }
+                group.identities.values().flatten().copied().collect()
             }
             GroupKey::Domain(pattern) => self.tables.state.domains.get(pattern).copied().into_iter().collect(),
-            &GroupKey::Block { is_cluster, cidr, .. } => {
-                let later = self.blocks.range(Block { is_cluster, net: cidr }..);
-                let inside = later.take_while(|(block, _)| cidr.contains(&block.net));
-                inside.filter(|(block, _)| key.has_block(block)).map(|(_, entry)| entry.id).collect()
-            }
-        }
+            GroupKey::Block { namespace, .. } if namespace.is_empty() => self.blocks_in(None, key),
+            // Left to `update_block_groups`.
+            GroupKey::Block { .. } => BTreeSet::new(),
+        };
+        group
     }
 
-    fn reference_block(&mut self, block: Block) {
+    fn blocks_in(&self, namespace: Option<u32>, key: &GroupKey) -> BTreeSet<u32> {
+        let GroupKey::Block { cidr, .. } = key else { return BTreeSet::new() };
+        let later = self.blocks.range(Block { namespace, net: *cidr }..);
+        let inside = later.take_while(|(block, _)| block.namespace == namespace && cidr.contains(&block.net));
+        inside.filter(|(block, _)| key.has_block(&block.net)).map(|(_, entry)| entry.id).collect()
+    }
+
+    /// Calls `change` for each address block that a group needs, with the name of its namespace.
+    fn change_blocks(&mut self, key: &GroupKey, change: fn(&mut Self, Block, &str)) {
+        let GroupKey::Block { namespace: name, .. } = key else { return };
+        let namespace = (!name.is_empty()).then(|| self.ensure_namespace(name));
+        self.stale_blocks.extend(namespace.map(|_| name.clone()));
+        key.blocks().into_iter().for_each(|net| change(self, Block { namespace, net }, name));
+    }
+
+    fn reference_block(&mut self, block: Block, namespace: &str) {
         if let Some(entry) = self.blocks.get_mut(&block) {
             entry.groups += 1;
             return;
         }
-        let id = self.allocate_id(&block_text(block));
+        let id = self.allocate_id(&block_text(block.net, namespace));
         self.blocks.insert(block, BlockEntry { id, groups: 1 });
         self.tables.set_block(block, Some(id));
         self.change_groups_of(block, id, |members| members.insert(id));
     }
 
-    fn release_block(&mut self, block: Block) {
+    fn release_block(&mut self, block: Block, namespace: &str) {
         let Some(entry) = self.blocks.get_mut(&block) else { return };
         entry.groups -= 1;
         if entry.groups > 0 {
@@ -145,17 +189,21 @@ impl PolicyModel {
         self.blocks.remove(&block);
         self.tables.set_block(block, None);
         self.change_groups_of(block, id, |members| members.remove(&id));
-        self.release_id(id, &block_text(block));
+        self.release_id(id, &block_text(block.net, namespace));
     }
 
-    /// Changes the members of the groups that have a block. `change` returns whether it did.
+    /// Changes the members of the cluster's groups that have a block. `change` returns whether it
+    /// did.
     fn change_groups_of(&mut self, block: Block, id: u32, change: impl Fn(&mut BTreeSet<u32>) -> bool) {
+        if block.namespace.is_some() {
+            return;
+        }
         let mut changed = Vec::new();
         for net in std::iter::successors(Some(block.net), IpNet::supernet) {
-            let first = GroupKey::Block { is_cluster: block.is_cluster, cidr: net, except: Vec::new() };
-            let has_cidr = |key: &GroupKey| matches!(key, GroupKey::Block { cidr, .. } if *cidr == net);
+            let first = GroupKey::Block { namespace: String::new(), cidr: net, except: Vec::new() };
+            let has_cidr = |key: &GroupKey| matches!(key, GroupKey::Block { namespace, cidr, .. } if namespace.is_empty() && *cidr == net);
             for (key, group) in self.groups.range_mut(first..).take_while(|(key, _)| has_cidr(key)) {
-                if key.has_block(&block) && change(&mut group.members) {
+                if key.has_block(&block.net) && change(&mut group.members) {
                     changed.extend(group.users.keys().cloned());
                 }
             }
@@ -181,8 +229,8 @@ impl PolicyModel {
     }
 }
 
-fn block_text(block: Block) -> String {
-    format!("{} {}", if block.is_cluster { "network" } else { "block" }, block.net)
+fn block_text(net: IpNet, namespace: &str) -> String {
+    if namespace.is_empty() { format!("network {net}") } else { format!("block {net} of {namespace}") }
 }
 
 fn domain_text(pattern: &str) -> String {

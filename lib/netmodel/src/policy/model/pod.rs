@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 
-use super::{Dirty, IdentityEntry, PodEntry, PolicyModel, Subject, default_labels};
+use super::{Dirty, IdentityEntry, ON_OTHER_NODE, PodEntry, PolicyModel, Subject};
 use crate::identity::{Identity, shorten};
 use crate::policy::{Enforcement, PeerIds};
 use crate::{ObjectName, Problem};
@@ -23,7 +23,8 @@ impl PolicyModel {
             self.drop_pod(&name);
         } else {
             let addresses = self.addresses_of(pod, &name);
-            self.set_pod(name, Identity::of(namespace, pod), addresses);
+            let is_remote = meta.annotations.as_ref().is_some_and(|all| all.contains_key(ON_OTHER_NODE));
+            self.set_pod(name, Identity::of(namespace, pod), addresses, is_remote);
         }
         self.compile();
     }
@@ -39,7 +40,7 @@ impl PolicyModel {
         self.detach_address(address);
         let pod = ObjectName::new(namespace, name);
         self.attached.insert(address, pod.clone());
-        if let Some(identity) = self.pods.get(&pod).map(|entry| entry.identity) {
+        if let Some(identity) = self.local_identity(&pod) {
             self.add_subject(identity);
         }
         self.claim(address, &pod);
@@ -51,6 +52,11 @@ impl PolicyModel {
     pub fn detach(&mut self, address: IpAddr) {
         self.detach_address(address);
         self.compile();
+    }
+
+    /// The identity of a pod, unless it is on another node.
+    pub(super) fn local_identity(&self, pod: &ObjectName) -> Option<u32> {
+        self.pods.get(pod).filter(|entry| !entry.is_remote).map(|entry| entry.identity)
     }
 
     fn addresses_of(&mut self, pod: &Pod, name: &ObjectName) -> Vec<IpAddr> {
@@ -72,14 +78,15 @@ impl PolicyModel {
         addresses
     }
 
-    fn set_pod(&mut self, name: ObjectName, identity: Identity, addresses: Vec<IpAddr>) {
+    fn set_pod(&mut self, name: ObjectName, identity: Identity, addresses: Vec<IpAddr>, is_remote: bool) {
+        let was_local = self.local_identity(&name);
         let before = self.pods.get(&name).map(|entry| (entry.identity, entry.addresses.clone()));
         let same = |held: &u32| self.identities.get(held).is_some_and(|entry| *entry.key == identity);
         let kept = before.as_ref().map(|(held, _)| *held).filter(same);
         let id = kept.unwrap_or_else(|| self.acquire_identity(identity));
-        self.pods.insert(name.clone(), PodEntry { identity: id, addresses: addresses.clone() });
-        if kept.is_none() {
-            self.move_endpoints(&name, before.as_ref().map(|(held, _)| *held), Some(id));
+        self.pods.insert(name.clone(), PodEntry { identity: id, addresses: addresses.clone(), is_remote });
+        if was_local != self.local_identity(&name) {
+            self.move_endpoints(&name, was_local, self.local_identity(&name));
         }
         let (old_id, old) = before.unzip();
         let old = old.unwrap_or_default();
@@ -101,7 +108,7 @@ impl PolicyModel {
         for address in entry.addresses {
             self.unclaim(address, name);
         }
-        self.move_endpoints(name, Some(entry.identity), None);
+        self.move_endpoints(name, (!entry.is_remote).then_some(entry.identity), None);
         self.release_identity(entry.identity);
     }
 
@@ -113,9 +120,7 @@ impl PolicyModel {
             return id;
         }
         let namespace = identity.namespace.clone();
-        if !self.namespaces.contains_key(&namespace) {
-            self.set_namespace(&namespace, default_labels(&namespace), false);
-        }
+        self.ensure_namespace(&namespace);
         let text = shorten(identity.to_string());
         let id = self.allocate_id(&text);
         let key = Arc::new(identity);
@@ -134,8 +139,8 @@ impl PolicyModel {
         if entry.pods > 0 {
             return;
         }
-        self.remove_from_groups(id);
         let Some(entry) = self.identities.remove(&id) else { return };
+        self.remove_from_groups(&entry.key.namespace, id);
         self.identity_ids.remove(&entry.key);
         if let Some(namespace) = self.namespaces.get_mut(&entry.key.namespace) {
             namespace.identities.remove(&id);
@@ -167,10 +172,11 @@ impl PolicyModel {
     }
 
     fn refresh_peer(&mut self, address: IpAddr) {
-        let owners = self.owners.get(&address);
-        let owner = self.attached.get(&address).or_else(|| owners.and_then(|owners| owners.last()));
-        let ids = owner.and_then(|name| {
-            let identity = self.pods.get(name)?.identity;
+        let identity = match self.attached.get(&address) {
+            Some(pod) => self.local_identity(pod),
+            None => self.pod_at(address).and_then(|pod| self.pods.get(pod)).map(|entry| entry.identity),
+        };
+        let ids = identity.and_then(|identity| {
             let namespace = self.namespaces.get(&self.identities.get(&identity)?.key.namespace)?.id;
             Some(PeerIds { identity, namespace })
         });
@@ -179,7 +185,7 @@ impl PolicyModel {
 
     fn detach_address(&mut self, address: IpAddr) {
         let Some(pod) = self.attached.remove(&address) else { return };
-        if let Some(identity) = self.pods.get(&pod).map(|entry| entry.identity) {
+        if let Some(identity) = self.local_identity(&pod) {
             self.remove_subject(identity);
         }
         self.tables.set_endpoint(address, None);
@@ -226,7 +232,7 @@ impl PolicyModel {
     /// As long as a pod is unknown, all its traffic is denied, unless no policy can select it.
     fn refresh_endpoint(&mut self, address: IpAddr) {
         let Some(pod) = self.attached.get(&address) else { return };
-        let subject = self.pods.get(pod).and_then(|entry| self.subjects.get(&entry.identity));
+        let subject = self.local_identity(pod).and_then(|id| self.subjects.get(&id));
         let first = ObjectName::new(&pod.namespace, "");
         let enforced = match subject {
             Some(subject) => subject.enforced,

@@ -58,16 +58,15 @@ impl PolicyModel {
     ) {
         let held = self.policies.keys().filter(|name| name.is_cluster_scoped() == is_cluster);
         let mut stale: BTreeSet<ObjectName> = held.cloned().collect();
-        self.is_relisting = true;
-        for policy in policies {
-            stale.remove(&named(policy.metadata()));
-            upsert(self, &policy);
-        }
-        for name in stale {
-            self.remove_policy(&name.namespace, &name.name);
-        }
-        self.is_relisting = false;
-        self.compile();
+        self.batch(|model| {
+            for policy in policies {
+                stale.remove(&named(policy.metadata()));
+                upsert(model, &policy);
+            }
+            for name in stale {
+                model.remove_policy(&name.namespace, &name.name);
+            }
+        });
     }
 }
 

@@ -95,7 +95,7 @@ fn action(rule: &ClusterRule) -> Option<Action> {
 
 fn peers(peer: &ClusterPeer) -> Option<Vec<Peer>> {
     let Some(networks) = &peer.networks else { return pods(peer) };
-    let block = |cidr| Peer::Group(GroupKey::Block { is_cluster: true, cidr, except: Vec::new() });
+    let block = |cidr| Peer::Group(GroupKey::Block { namespace: String::new(), cidr, except: Vec::new() });
     networks.iter().map(|text| parse_net(text).map(block)).collect()
 }
 
