@@ -1,7 +1,7 @@
 //! Pods that have given up their addresses, so that a preview still knows whose connections they
 //! were.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
 
 use skep_netmodel::ObjectName;
@@ -10,15 +10,15 @@ use tokio::time::Instant;
 use crate::interest::{NodeId, PodRecord};
 use crate::record::Encoded;
 
-/// The bytes of names and labels of ended pods that a server remembers for previews. The
-/// connections of earlier pods are left out.
+/// The bytes of names and labels of ended pods that a server remembers for previews. Beyond it,
+/// the namespace with the most loses its oldest, whose connections are left out.
 #[doc(alias = "limit")]
 const DEPARTED_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Default)]
 pub(crate) struct Departed {
-    /// Oldest first.
-    pub(crate) pods: VecDeque<DepartedPod>,
+    /// The bytes of each namespace, and its pods, oldest first.
+    namespaces: HashMap<String, (usize, VecDeque<DepartedPod>)>,
     bytes: usize,
 }
 
@@ -36,16 +36,23 @@ impl Departed {
     pub(crate) fn push(&mut self, name: &ObjectName, pod: &PodRecord, ended: Instant) {
         let (namespace, entry, addresses) = (name.namespace.clone(), pod.entry.clone(), pod.addresses.clone());
         self.bytes += entry.bytes.len();
-        self.pods.push_back(DepartedPod {
-            namespace,
-            entry,
-            node: pod.node,
-            addresses,
-            started_s: pod.started_s,
-            ended,
-        });
-        while let Some(oldest) = self.pods.pop_front_if(|_| self.bytes > DEPARTED_BYTES_MAX) {
+        let (bytes, pods) = self.namespaces.entry(namespace.clone()).or_default();
+        *bytes += entry.bytes.len();
+        pods.push_back(DepartedPod { namespace, entry, node: pod.node, addresses, started_s: pod.started_s, ended });
+        while self.bytes > DEPARTED_BYTES_MAX
+            && let Some((bytes, pods)) = self.namespaces.values_mut().max_by_key(|(bytes, _)| *bytes)
+            && let Some(oldest) = pods.pop_front()
+        {
+            *bytes -= oldest.entry.bytes.len();
             self.bytes -= oldest.entry.bytes.len();
+            if pods.is_empty() {
+                self.namespaces.remove(&oldest.namespace);
+            }
         }
+    }
+
+    /// In no order.
+    pub(crate) fn pods(&self) -> impl Iterator<Item = &DepartedPod> {
+        self.namespaces.values().flat_map(|(_, pods)| pods)
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skep_netstream::Key;
-use skep_netstream::v1::{Commit, FollowRequest, Hashes, Kind};
+use skep_netstream::v1::{Commit, FollowRequest, Hashes, Kind, Partial};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -31,6 +31,8 @@ pub(crate) struct Follower {
     /// The revisions of the last update and of the last acknowledgement.
     sent: u64,
     acked: u64,
+    /// A later revision that the node has acknowledged for most namespaces.
+    partial: Option<Partial>,
     /// The groups whose members the node has. `None` if it needs all private entries.
     groups: Option<Groups>,
     /// Whether it has pods of groups that are no longer in `groups`.
@@ -48,13 +50,14 @@ pub(crate) struct Follower {
 impl Follower {
     pub(crate) fn new(serial: u64, hello: FollowRequest, end: CancellationToken) -> Self {
         let (wake, has_left, pods, policies, in_flight) = Default::default();
-        let (hello, _end) = (Some(hello), end.drop_guard());
+        let (hello, _end) = (Some(FollowRequest { partial: None, ..hello }), end.drop_guard());
         Self {
             serial,
             wake,
             hello,
             sent: 0,
             acked: 0,
+            partial: None,
             groups: None,
             has_left,
             pods,
@@ -83,6 +86,21 @@ impl Follower {
     /// The revision that is in force on the node, when the server is at `revision`.
     pub(crate) fn in_force(&self, log: &Log, revision: u64) -> u64 {
         if self.is_owed(log) || self.acked < self.sent { self.acked } else { revision }
+    }
+
+    /// The same for the namespaces that are not behind, if the node has named some.
+    pub(crate) fn partial(&self, log: &Log, revision: u64) -> Option<Partial> {
+        let partial = self.partial.clone()?;
+        Some(if self.is_owed(log) || partial.revision < self.sent { partial } else { Partial { revision, ..partial } })
+    }
+
+    pub(crate) fn set_partial(&mut self, partial: Option<Partial>) {
+        self.partial = partial.map(|partial| Partial::whole(self.sent).and(partial));
+    }
+
+    /// Whether the next update has to find the members of groups.
+    pub(crate) fn needs_selectors(&self) -> bool {
+        self.groups.is_none() || !self.policies.is_empty()
     }
 
     /// When the server saw the oldest change that the node has not acknowledged.

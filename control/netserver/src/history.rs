@@ -22,6 +22,8 @@ const ENTRIES_MAX: usize = 16;
 const NAMED_MAX: usize = 4;
 /// Longer names of fields are cut.
 const NAME_LEN_MAX: usize = 80;
+/// The field managers that are compared with each other.
+const MANAGERS_MAX: usize = 64;
 
 /// By Service, oldest first. Has a key for each Service that exists.
 #[derive(Default)]
@@ -126,7 +128,8 @@ fn entry<K: Streamed>(
 /// The manager that made a write. Times have whole seconds, so a tie goes to a new manager, and
 /// then to one whose entry has changed.
 fn manager<'a>(before: &[ManagedFieldsEntry], now: &'a [ManagedFieldsEntry]) -> Option<&'a ManagedFieldsEntry> {
-    now.iter().max_by_key(|entry| {
+    let before = &before[..before.len().min(MANAGERS_MAX)];
+    now.iter().take(MANAGERS_MAX).max_by_key(|entry| {
         let is_new = before.iter().all(|old| old.manager != entry.manager);
         (entry.time.as_ref().map(|time| time.0), is_new, !before.contains(entry))
     })

@@ -4,10 +4,11 @@
 use std::sync::{Mutex, Once, PoisonError};
 use std::time::Duration;
 
+use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::rbac::v1::ClusterRole;
-use kube::Api;
 use kube::api::{DeleteParams, PostParams};
+use kube::{Api, ResourceExt as _};
 use skep_netstream::report::{Lag, NodeState};
 use skep_telemetry::{Component, Sample, labels, write_metric};
 use tokio::time::{Instant, sleep};
@@ -23,6 +24,13 @@ const ROLE: &str = "skep:node-network";
 /// The role loses these permissions when all nodes have followed the stream for this long. Until
 /// then, a node's upgrade can be rolled back on its own.
 const ROLLBACK_WINDOW: Duration = Duration::from_secs(3_600);
+/// How long after a server's upgrade nodes may read all pods and Nodes, even if one says that it is
+/// still too old for the network stream.
+#[doc(alias = "limit")]
+const OLDER_NODES_GRACE: Duration = Duration::from_secs(7 * 24 * 3_600);
+/// The role's annotation with the end of that time, so that a restart does not extend it.
+const DEADLINE: &str = "network.skep.io/older-nodes-until";
+const ROLE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The gauges in the text format, as of the last round.
 static GAUGES: Mutex<String> = Mutex::new(String::new());
@@ -31,7 +39,7 @@ pub(crate) async fn run(hub: &Hub, client: &kube::Client) {
     static REGISTERED: Once = Once::new();
     let gauges = || GAUGES.lock().unwrap_or_else(PoisonError::into_inner);
     REGISTERED.call_once(|| Component::ApiServer.registry().add_source(move |text| text.push_str(&gauges())));
-    let mut upgraded_since = Instant::now();
+    let (mut upgraded_since, mut checked) = (Instant::now(), None::<Instant>);
     loop {
         sleep(INTERVAL).await;
         let (state, now) = (hub.state.lock().await, Instant::now());
@@ -49,9 +57,10 @@ pub(crate) async fn run(hub: &Hub, client: &kube::Client) {
                 tracing::debug!(%error, name, "failed to delete a server's report");
             }
         }
-        if now - upgraded_since >= ROLLBACK_WINDOW {
-            upgraded_since = now;
-            if let Err(error) = restrict_nodes(client).await {
+        if checked.is_none_or(|last| now - last >= ROLE_INTERVAL) {
+            checked = Some(now);
+            if let Err(error) = restrict_nodes(client, now - upgraded_since >= ROLLBACK_WINDOW, Timestamp::now()).await
+            {
                 tracing::warn!(%error, role = ROLE, "failed to remove pods and nodes from the ClusterRole; retrying later");
             }
         }
@@ -73,8 +82,9 @@ fn encode(lag: &Lag) -> String {
     text
 }
 
-/// Leaves a role alone whose automatic updates an administrator has turned off.
-async fn restrict_nodes(client: &kube::Client) -> kube::Result<()> {
+/// Removes the permissions if all nodes are upgraded or the deadline has passed, and otherwise sets
+/// one. Leaves a role alone whose automatic updates an administrator has turned off.
+async fn restrict_nodes(client: &kube::Client, is_upgraded: bool, now: Timestamp) -> kube::Result<()> {
     let roles = Api::<ClusterRole>::all(client.clone());
     let Some(before) = roles.get_opt(ROLE).await? else { return Ok(()) };
     let automatic =
@@ -86,9 +96,18 @@ async fn restrict_nodes(client: &kube::Client) -> kube::Result<()> {
     role.rules
         .iter_mut()
         .for_each(|rules| rules.retain(|rule| rule.resources.as_ref().is_none_or(|it| !it.is_empty())));
-    if role != before && automatic.is_none_or(|value| value != "false") {
+    if role == before || automatic.is_some_and(|value| value == "false") {
+        return Ok(());
+    }
+    let deadline = role.annotations_mut().remove(DEADLINE).and_then(|text| text.parse::<Timestamp>().ok());
+    if is_upgraded || deadline.is_some_and(|deadline| deadline <= now) {
         roles.replace(ROLE, &PostParams::default(), &role).await?;
-        tracing::info!(role = ROLE, "all nodes follow the network stream; they can no longer read other nodes' pods");
+        tracing::info!(role = ROLE, is_upgraded, "nodes can no longer read other nodes' pods");
+    } else if deadline.is_none() {
+        let (mut role, deadline) = (before, now.checked_add(OLDER_NODES_GRACE).unwrap_or(now));
+        role.annotations_mut().insert(DEADLINE.to_owned(), format!("{deadline:.0}"));
+        roles.replace(ROLE, &PostParams::default(), &role).await?;
+        tracing::warn!(role = ROLE, %deadline, "nodes of Skep 0.2 lose access to pods at the deadline; upgrade them");
     }
     Ok(())
 }

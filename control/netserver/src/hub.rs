@@ -5,19 +5,23 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use skep_apiserver::{ChangeFeed, ObjectChange};
+use skep_fair::{FairPool, PoolLimits};
+use skep_netstream::v1::Commit;
 use tokio::sync::{Mutex, Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::interest::NodeId;
-use crate::record::{Record, Settings};
+use crate::record::{Object, Record, Settings};
 use crate::state::State;
 
 /// The least time between two updates of a node, for each node that follows this server. It bounds
 /// the updates of all nodes together to 10,000 a second; changes in between are coalesced.
 const PACE_PER_NODE: Duration = Duration::from_micros(100);
 /// First updates that are being sent at a time. After a restart, all nodes ask at once.
-const SYNCS_MAX: usize = 16;
+const SYNCS: PoolLimits = PoolLimits { permits: 16, tenant_permits: 1, tenant_waiters: 64 };
+const TURNS: PoolLimits = PoolLimits { permits: 1, tenant_permits: 1, tenant_waiters: usize::MAX };
 /// Network streams of one node on one server. Only the last is served; the others are those that it
 /// has not closed yet. Further ones are refused.
 #[doc(alias = "limit")]
@@ -27,10 +31,14 @@ const NODE_STREAMS_MAX: usize = 4;
 const NODE_WAITS_MAX: usize = 256;
 /// From this size on, changes are decoded on a thread for blocking work.
 const BLOCKING_BYTES_MIN: usize = 64 << 10;
+/// From this number on, they are applied there too. So are policies, which match many pods.
+const BLOCKING_RECORDS_MIN: usize = 64;
 
 pub(crate) struct Hub {
     /// An async lock, so that thousands of streams that wait for it block no worker.
     pub(crate) state: Mutex<State>,
+    /// Admits one request at a time to `state`, so that changes and updates wait for at most one.
+    turns: FairPool,
     /// The state's revision, and that of the last shared change.
     pub(crate) revision: watch::Sender<u64>,
     pub(crate) head: watch::Sender<u64>,
@@ -38,7 +46,7 @@ pub(crate) struct Hub {
     pub(crate) moved: Notify,
     /// Marked after each evaluation. Its receivers are the waits, and the writer of reports.
     pub(crate) evaluated: watch::Sender<()>,
-    pub(crate) syncs: Arc<Semaphore>,
+    pub(crate) syncs: FairPool,
     /// The number of streams so far.
     pub(crate) serial: AtomicU64,
     limits: std::sync::Mutex<HashMap<NodeId, Weak<NodeLimits>>>,
@@ -53,27 +61,66 @@ pub(crate) struct NodeLimits {
 impl Default for Hub {
     fn default() -> Self {
         let (state, revision, head, moved, evaluated, serial, limits) = Default::default();
-        Self { state, revision, head, moved, evaluated, serial, limits, syncs: Semaphore::new(SYNCS_MAX).into() }
+        Self {
+            state,
+            revision,
+            head,
+            moved,
+            evaluated,
+            serial,
+            limits,
+            syncs: FairPool::new(SYNCS),
+            turns: FairPool::new(TURNS),
+        }
     }
 }
 
 impl Hub {
     /// Builds a new state from the feed, and keeps it up to date. That ends all streams of the
     /// former state. Returns if the store goes back to an earlier revision.
-    pub(crate) async fn ingest(&self, mut feed: ChangeFeed, settings: &Settings) {
+    pub(crate) async fn ingest(self: &Arc<Self>, mut feed: ChangeFeed, settings: &Settings) {
         *self.state.lock().await = State::default();
         self.revision.send_replace(0);
         let mut is_live = false;
         while let Some((revision, changes)) = feed.next().await {
             let (now, records) = (Instant::now(), decode(changes, is_live, settings.clone()).await);
-            let mut state = self.state.lock().await;
-            state.apply(records, revision, now);
-            self.head.send_if_modified(|head| std::mem::replace(head, state.log.head) != *head);
-            drop(state);
+            let is_policy = |record: &Record| matches!(record.object, Object::Policy(_) | Object::ClusterPolicy(_));
+            let (hub, is_heavy) =
+                (Arc::clone(self), records.len() >= BLOCKING_RECORDS_MIN || records.iter().any(is_policy));
+            let apply = move |state: &mut State| {
+                state.apply(records, revision, now);
+                state.log.head
+            };
+            let head = match is_heavy {
+                true => blocking(move || apply(&mut hub.state.blocking_lock())).await,
+                false => apply(&mut *self.state.lock().await),
+            };
+            self.head.send_if_modified(|held| std::mem::replace(held, head) != head);
             self.revision.send_replace(revision);
             self.request_evaluation();
             is_live = true;
         }
+    }
+
+    /// Reads the state in the turn of a namespace or a [node](tenant_of).
+    pub(crate) async fn read<T>(&self, tenant: &str, read: impl FnOnce(&State) -> T) -> T {
+        let _turn = self.turns.acquire(tenant).await;
+        read(&*self.state.lock().await)
+    }
+
+    /// As [`State::flush`], with the pause before the next update. One that has to match selectors
+    /// is made in the node's turn, on a thread for blocking work.
+    pub(crate) async fn flush(self: Arc<Self>, node: NodeId, serial: u64) -> Option<(Vec<Bytes>, Commit, Duration)> {
+        let mut state = self.state.lock().await;
+        let pause = pace(state.followers.len());
+        let (entries, commit) = if state.followers.get(&node).filter(|it| it.serial == serial)?.needs_selectors() {
+            drop(state);
+            let (_turn, hub) = (self.turns.acquire(&tenant_of(node)).await, Arc::clone(&self));
+            blocking(move || hub.state.blocking_lock().flush(node, serial)).await?
+        } else {
+            state.flush(node, serial)?
+        };
+        Some((entries, commit, pause))
     }
 
     /// A node's limits. They last while a call holds them.
@@ -102,7 +149,7 @@ impl Hub {
         loop {
             self.moved.notified().await;
             let mut state = self.state.lock().await;
-            state.floor = state.plan_floor();
+            (state.floor, state.partial_floor) = (state.plan_floor(), state.plan_partial(state.live()));
             let pause = skep_clock::fraction(pace(state.nodes.len()), 1, 8);
             drop(state);
             self.evaluated.send_replace(());
@@ -114,6 +161,21 @@ impl Hub {
 /// The least time between two updates of one of `nodes`.
 pub(crate) fn pace(nodes: usize) -> Duration {
     PACE_PER_NODE.saturating_mul(nodes.try_into().unwrap_or(u32::MAX))
+}
+
+/// A node's name in fair pools, which no namespace can have.
+pub(crate) fn tenant_of(node: NodeId) -> String {
+    format!("node/{node}")
+}
+
+/// Runs `work` on a thread for blocking work. Its panic is the caller's.
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down.
+        Err(Err(_)) => std::future::pending().await,
+    }
 }
 
 async fn decode(changes: Vec<ObjectChange>, is_live: bool, settings: Settings) -> Vec<Record> {
@@ -133,9 +195,5 @@ async fn decode(changes: Vec<ObjectChange>, is_live: bool, settings: Settings) -
     if bytes < BLOCKING_BYTES_MIN {
         return decode();
     }
-    match tokio::task::spawn_blocking(decode).await {
-        Ok(records) => records,
-        // Panics are caught above, so the runtime is shutting down.
-        Err(_) => std::future::pending().await,
-    }
+    blocking(decode).await
 }

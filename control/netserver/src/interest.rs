@@ -38,6 +38,8 @@ pub(crate) struct PodRecord {
     pub(crate) node: Option<NodeId>,
     pub(crate) labels: Arc<Labels>,
     pub(crate) addresses: Vec<IpAddr>,
+    /// Such a pod is a peer at its node's addresses, even before it has one of its own.
+    pub(crate) has_host_ports: bool,
     /// Its `startTime`, in seconds since the Unix epoch, or 0.
     pub(crate) started_s: i64,
 }
@@ -446,7 +448,7 @@ impl Interest {
 
     fn notify_pod(&self, name: &Name, pod: &PodRecord, notify: Notify<'_>) {
         pod.node.into_iter().for_each(|node| notify(Some(node), Effect::Pod(Arc::clone(name))));
-        if pod.addresses.is_empty() {
+        if pod.addresses.is_empty() && !pod.has_host_ports {
             return;
         }
         if self.namespaces.get(&name.namespace).is_some_and(|namespace| namespace.egress > 0) {
@@ -460,7 +462,8 @@ impl Interest {
     /// A pod whose address a later pod has taken is no peer. Otherwise the later pod would have its
     /// permissions on nodes that do not know the later one.
     fn is_peer(&self, name: &Name, pod: &PodRecord) -> bool {
-        !pod.addresses.is_empty() && pod.addresses.iter().all(|address| self.pod_at(*address) == Some(name))
+        (!pod.addresses.is_empty() || pod.has_host_ports)
+            && pod.addresses.iter().all(|address| self.pod_at(*address) == Some(name))
     }
 
     fn is_in_scope(&self, group: &PodGroup, namespace: &str) -> bool {
@@ -492,7 +495,7 @@ impl Interest {
 }
 
 /// Lowers a count, and removes it at zero. Returns whether it was removed.
-fn decrement<K: Hash + Eq>(counts: &mut HashMap<K, usize>, key: &K) -> bool {
+pub(crate) fn decrement<K: Hash + Eq>(counts: &mut HashMap<K, usize>, key: &K) -> bool {
     let Some(count) = counts.get_mut(key) else { return false };
     *count -= 1;
     *count == 0 && counts.remove(key).is_some()

@@ -18,7 +18,7 @@
 //!
 //! Tasks: one follows the watch cache, one evaluates acknowledgements, one writes this server's
 //! Lease, one does housekeeping. Each stream has one that reads acknowledgements. They share one
-//! lock, which is never held across I/O.
+//! lock, which is never held across I/O. Requests of nodes and tenants take turns for it.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]

@@ -28,8 +28,14 @@ use crate::state::State;
 /// The connections that one preview or suggestion considers. It says so if there are more.
 #[doc(alias = "limit")]
 const FLOWS_MAX: usize = 200_000;
+/// The ports of a pod in a preview, which compares each with each port of a rule. A pod with more
+/// counts as unknown.
+#[doc(alias = "limit")]
+const POD_PORTS_MAX: usize = 256;
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
 const NODES_AT_ONCE: usize = 8;
+/// The connections whose pods are looked up in one turn.
+const TURN_CONNECTIONS: usize = 512;
 const CLOCK_SKEW_S: i64 = 2;
 
 /// The connections to look for.
@@ -67,7 +73,8 @@ struct Owners {
 /// The flows, whether some of current pods are missing, and sentences on all that is. `server` may
 /// read all nodes.
 pub(crate) async fn observe(hub: &Hub, server: &Caller, query: &Query) -> (Vec<Flow>, bool, Vec<String>) {
-    let (nodes, mut owners) = query.plan(&*hub.state.lock().await);
+    let (nodes, mut owners) = hub.read(query.tenant(), |state| query.plan(state)).await;
+    owners.departed.values_mut().for_each(|pods| pods.sort_by_key(|pod| pod.ended));
     let (total, mut answered, mut is_partial, mut flows) = (nodes.len(), 0, false, Vec::new());
     let asked =
         nodes.into_iter().take(query.nodes_max).map(|node| async move { (ask(server, &node, query).await, node) });
@@ -75,13 +82,18 @@ pub(crate) async fn observe(hub: &Hub, server: &Caller, query: &Query) -> (Vec<F
     while let Ok(Some((observed, node))) = timeout_at(query.deadline, answers.next()).await {
         let Some(observed) = observed else { continue };
         (answered, is_partial) = (answered + 1, is_partial || observed.is_partial);
-        let (state, now) = (hub.state.lock().await, Instant::now());
+        let now = Instant::now();
         owners.now_s = k8s_openapi::jiff::Timestamp::now().as_second();
-        let entries = |it: &Connection| [it.source, it.destination].map(|end| owners.entry(&state, end, it.age_s, now));
-        let entries: Vec<_> = observed.connections.iter().map(entries).collect();
-        drop(state);
-        let each = observed.connections.into_iter().zip(entries);
-        flows.extend(each.filter_map(|(connection, entries)| owners.flow(query, connection, entries, &node)));
+        for part in observed.connections.chunks(TURN_CONNECTIONS) {
+            let entries = |state: &State| {
+                let ends =
+                    |it: &Connection| [it.source, it.destination].map(|end| owners.entry(state, end, it.age_s, now));
+                part.iter().map(ends).collect::<Vec<_>>()
+            };
+            let each = part.iter().zip(hub.read(query.tenant(), entries).await);
+            flows.extend(each.filter_map(|(it, entries)| owners.flow(query, it.clone(), entries, &node)));
+            tokio::task::yield_now().await;
+        }
         if flows.len() > FLOWS_MAX {
             is_partial = true;
             break;
@@ -106,7 +118,18 @@ pub(crate) fn decode<K: Streamed>(entry: &Encoded) -> Option<K> {
     K::from_entry(&Entry::decode(entry.bytes.clone()).ok()?, "")
 }
 
+fn decode_pod(entry: &Encoded) -> Option<Arc<Pod>> {
+    let pod: Pod = decode(entry)?;
+    let ports = pod.spec.iter().flat_map(|spec| &spec.containers).flat_map(|one| one.ports.iter().flatten()).count();
+    (ports <= POD_PORTS_MAX).then(|| Arc::new(pod))
+}
+
 impl Query {
+    /// The namespace that is charged for it; empty for the cluster.
+    pub(crate) fn tenant(&self) -> &str {
+        self.namespaces.as_ref().and_then(BTreeSet::first).map_or("", String::as_str)
+    }
+
     pub(crate) fn has(&self, namespace: &str) -> bool {
         self.namespaces.as_ref().is_none_or(|all| all.contains(namespace))
     }
@@ -116,7 +139,7 @@ impl Query {
         let mut ids: BTreeSet<NodeId> =
             self.namespaces.iter().flatten().flat_map(|it| state.interest.nodes_in(it)).collect();
         let mut owners = Owners::default();
-        for pod in state.departed.pods.iter().filter(|pod| pod.ended.elapsed().as_secs() <= self.since_s.into()) {
+        for pod in state.departed.pods().filter(|pod| pod.ended.elapsed().as_secs() <= self.since_s.into()) {
             ids.extend(pod.node.filter(|_| self.has(&pod.namespace)));
             pod.addresses.iter().for_each(|address| owners.departed.entry(*address).or_default().push(pod.clone()));
         }
@@ -173,7 +196,7 @@ impl Owners {
             [connection.source, connection.destination].into_iter().zip(entries.iter().zip(&mut pods))
         {
             if let Some((entry, of)) = entry {
-                pod.clone_from(self.decoded.entry(entry.hash).or_insert_with(|| decode(entry).map(Arc::new)));
+                pod.clone_from(self.decoded.entry(entry.hash).or_insert_with(|| decode_pod(entry)));
                 is_wanted |= *of == Some(hash(&**node))
                     && pod.as_ref().is_some_and(|pod: &Arc<Pod>| query.has(&pod.namespace().unwrap_or_default()));
             }

@@ -10,6 +10,7 @@ use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt as _};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use skep_netstream::v1::Partial;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::hub::{Hub, pace};
@@ -35,6 +36,8 @@ pub(crate) struct Report {
     pub(crate) revision: u64,
     /// The slowest nodes with their revisions, so that they do not hide the others' progress.
     pub(crate) behind: Vec<(NodeId, u64)>,
+    /// The revision in force on all `nodes`, if it leaves out some namespaces.
+    pub(crate) partial: Option<Partial>,
     /// All nodes, with their lag.
     pub(crate) nodes: Vec<(NodeId, Option<Duration>)>,
 }
@@ -44,18 +47,27 @@ pub(crate) struct Report {
 struct Stored {
     revision: u64,
     behind: Vec<(NodeId, u64)>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partial: Option<(u64, Vec<u64>)>,
     /// Base64 of 10 bytes for each node, big-endian: its ID, and its lag in milliseconds or 0.
     nodes: String,
 }
 
 impl Report {
     pub(crate) fn of(lease: &Lease) -> Option<Self> {
-        let Stored { revision, behind, nodes } = serde_json::from_str(lease.annotations().get(ANNOTATION)?).ok()?;
+        let Stored { revision, behind, partial, nodes } =
+            serde_json::from_str(lease.annotations().get(ANNOTATION)?).ok()?;
         let node = |&[id @ .., high, low]: &[u8; 10]| {
             let lag_ms = u16::from_be_bytes([high, low]);
             (u64::from_be_bytes(id), (lag_ms > 0).then(|| Duration::from_millis(lag_ms.into())))
         };
-        Some(Self { revision, behind, nodes: STANDARD.decode(nodes).ok()?.as_chunks().0.iter().map(node).collect() })
+        let partial = partial.map(|(revision, behind)| Partial { revision, behind });
+        Some(Self {
+            revision,
+            behind,
+            partial,
+            nodes: STANDARD.decode(nodes).ok()?.as_chunks().0.iter().map(node).collect(),
+        })
     }
 
     pub(crate) fn to_lease(&self, name: &str) -> serde_json::Value {
@@ -64,7 +76,8 @@ impl Report {
             id.to_be_bytes().into_iter().chain(lag_ms.to_be_bytes())
         };
         let nodes = STANDARD.encode(self.nodes.iter().flat_map(node).collect::<Vec<u8>>());
-        let stored = json!(Stored { revision: self.revision, behind: self.behind.clone(), nodes }).to_string();
+        let partial = self.partial.clone().map(|partial| (partial.revision, partial.behind));
+        let stored = json!(Stored { revision: self.revision, behind: self.behind.clone(), partial, nodes }).to_string();
         let metadata = json!({"name": name, "namespace": NAMESPACE, "annotations": {ANNOTATION: stored}});
         json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata})
     }
@@ -90,7 +103,8 @@ pub(crate) async fn publish(hub: &Hub, client: &kube::Client, name: &str) {
         evaluated.mark_unchanged();
         let report = state.plan_report(Instant::now());
         // Each report advances the store's revision. That alone must not cause the next one.
-        let news = Some((report.revision.min(state.changed), report.behind.clone(), report.nodes.len()));
+        let partial = report.partial.clone().map(|partial| Partial::whole(state.changed).and(partial));
+        let news = Some((report.revision.min(state.changed), report.behind.clone(), partial, report.nodes.len()));
         drop(state);
         if news != last || written.elapsed() >= INTERVAL_MAX {
             let result =

@@ -19,21 +19,24 @@ use serde_json::Value;
 use skep_apiserver::{ApiServer, Caller, DryRunAdvisor, UserInfo};
 use skep_clock::InstantExt as _;
 use skep_codec::from_value;
+use skep_fair::{FairPool, PoolLimits};
 use skep_netmodel::reference::{Cluster, Party, Target, allowed_at_node, allowed_in};
 use skep_netmodel::{AUDIT, ClusterNetworkPolicy, Direction, ObjectName, Owner, suggest_policies};
 use skep_netstream::Streamed;
 use skep_netstream::report::{Denied, PREVIEW_MANAGER, Preview, Suggestion};
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
-use crate::hub::Hub;
+use crate::hub::{Hub, blocking};
 use crate::observed::{Flow, Query, decode, observe};
 use crate::record::{Labels, Settings};
 use crate::site::may;
+use crate::state::State;
 
-/// Previews and suggestions that a server computes at a time. Further ones wait for their turn.
+/// Previews and suggestions that a server computes at a time, at most one for each namespace.
+/// Further ones wait for their turn.
 #[doc(alias = "limit")]
-const PREVIEWS_MAX: usize = 2;
+const PREVIEWS_MAX: usize = 3;
+const TURNS: PoolLimits = PoolLimits { permits: PREVIEWS_MAX, tenant_permits: 1, tenant_waiters: 64 };
 /// The nodes that a dry run of a policy asks for their connections. `skep net policy preview` asks
 /// all.
 #[doc(alias = "limit")]
@@ -57,7 +60,7 @@ pub(crate) struct Previewer {
     api: ApiServer,
     hub: Arc<Hub>,
     settings: Settings,
-    turns: Arc<Semaphore>,
+    turns: FairPool,
 }
 
 /// New and changed policies, as nodes would get them.
@@ -82,14 +85,9 @@ struct Scene {
     deadline: Instant,
 }
 
-impl Previewer {
-    pub(crate) fn new(api: &ApiServer, hub: &Arc<Hub>, settings: Settings) -> Self {
-        Self { api: api.clone(), hub: Arc::clone(hub), settings, turns: Semaphore::new(PREVIEWS_MAX).into() }
-    }
-
-    /// Decodes policies of any kind. The error says which one is invalid.
-    pub(crate) async fn candidates(&self, objects: Vec<Value>) -> Result<Candidates, String> {
-        let mut all = Candidates::default();
+impl Candidates {
+    fn decode(objects: Vec<Value>, failsafe_ports: &[u16]) -> Result<Self, String> {
+        let mut all = Self::default();
         for (index, object) in objects.into_iter().enumerate() {
             let invalid = |error| format!("[{index}]: {error}");
             match object["kind"].as_str().unwrap_or_default() {
@@ -97,7 +95,7 @@ impl Previewer {
                 "ClusterNetworkPolicy" => all.cluster_policies.push(from_value(object).map_err(invalid)?),
                 "NodeNetworkPolicy" => {
                     let policy: ClusterNetworkPolicy = from_value(object).map_err(invalid)?;
-                    all.cluster_policies.push(policy.for_nodes(&self.settings.failsafe_ports));
+                    all.cluster_policies.push(policy.for_nodes(failsafe_ports));
                 }
                 _ => {
                     return Err(format!(
@@ -109,8 +107,24 @@ impl Previewer {
         if all.cluster_policies.iter().map(ClusterNetworkPolicy::node_peers).sum::<usize>() > NODE_PEERS_MAX {
             return Err(format!("at most {NODE_PEERS_MAX} peers can select nodes"));
         }
-        for policy in all.cluster_policies.iter_mut().filter(|policy| policy.selects_nodes()) {
-            *policy = policy.with_nodes(self.hub.state.lock().await.cluster_policies.nodes.values());
+        Ok(all)
+    }
+}
+
+impl Previewer {
+    pub(crate) fn new(api: &ApiServer, hub: &Arc<Hub>, settings: Settings) -> Self {
+        Self { api: api.clone(), hub: Arc::clone(hub), settings, turns: FairPool::new(TURNS) }
+    }
+
+    /// Decodes policies of any kind. The error says which one is invalid.
+    pub(crate) async fn candidates(&self, objects: Vec<Value>) -> Result<Candidates, String> {
+        let ports = self.settings.failsafe_ports.clone();
+        let mut all = blocking(move || Candidates::decode(objects, &ports)).await?;
+        if all.cluster_policies.iter().any(ClusterNetworkPolicy::selects_nodes) {
+            let nodes = self.hub.read("", |state| state.cluster_policies.nodes.clone()).await;
+            let policies = all.cluster_policies;
+            all.cluster_policies =
+                blocking(move || policies.iter().map(|it| it.with_nodes(nodes.values())).collect()).await;
         }
         Ok(all)
     }
@@ -151,7 +165,7 @@ impl Previewer {
         timeout: Duration,
         work: impl FnOnce(Scene) -> T + Send + 'static,
     ) -> Option<T> {
-        let turn = timeout_at(query.deadline, Arc::clone(&self.turns).acquire_owned()).await.ok()?.ok()?;
+        let turn = timeout_at(query.deadline, self.turns.acquire(query.tenant())).await.ok()?.ok()?;
         let server = self.api.caller(UserInfo::authenticated("system:apiserver", &["system:masters"]));
         let (flows, is_partial, notes) = observe(&self.hub, &server, query).await;
         let deadline = Instant::now().plus(timeout);
@@ -167,23 +181,26 @@ impl Previewer {
             (visible, query.namespaces.is_none() && may(user, "get", ("nodes", "proxy"), "").await)
         };
         let (visible, sees_nodes) = timeout_at(deadline, rights).await.ok()?;
-        let state = self.hub.state.lock().await;
-        let labels = |node: &Arc<str>| Some((Arc::clone(node), state.cluster_policies.nodes.get(&**node)?.0.clone()));
-        let nodes =
-            flows.iter().map(|flow| &flow.node).collect::<BTreeSet<_>>().into_iter().filter_map(labels).collect();
-        let entries =
-            |namespace: &str| state.interest.policies_in(namespace).map(|(_, entry)| entry.clone()).collect::<Vec<_>>();
-        let (of_cluster, own): (_, Vec<_>) = (entries(""), namespaces.iter().flat_map(|it| entries(it)).collect());
-        let namespace = |name: String| {
-            let metadata = ObjectMeta {
-                labels: state.interest.namespace_labels(&name).cloned(),
-                name: Some(name),
-                ..ObjectMeta::default()
+        let reporters: BTreeSet<_> = flows.iter().map(|flow| Arc::clone(&flow.node)).collect();
+        let read = |state: &State| {
+            let labels =
+                |node: &Arc<str>| Some((Arc::clone(node), state.cluster_policies.nodes.get(&**node)?.0.clone()));
+            let nodes = reporters.iter().filter_map(labels).collect();
+            let entries = |namespace: &str| {
+                state.interest.policies_in(namespace).map(|(_, entry)| entry.clone()).collect::<Vec<_>>()
             };
-            Namespace { metadata, ..Namespace::default() }
+            let (of_cluster, own): (_, Vec<_>) = (entries(""), namespaces.iter().flat_map(|it| entries(it)).collect());
+            let namespace = |name: String| {
+                let metadata = ObjectMeta {
+                    labels: state.interest.namespace_labels(&name).cloned(),
+                    name: Some(name),
+                    ..ObjectMeta::default()
+                };
+                Namespace { metadata, ..Namespace::default() }
+            };
+            (nodes, of_cluster, own, namespaces.into_iter().map(namespace).collect())
         };
-        let namespaces = namespaces.into_iter().map(namespace).collect();
-        drop(state);
+        let (nodes, of_cluster, own, namespaces) = self.hub.read(query.tenant(), read).await;
         let run = move || {
             let _turn = turn;
             let domain = |flow: &Flow| Some((flow.connection.destination.1, flow.connection.domain.clone()?));
@@ -201,8 +218,13 @@ impl Previewer {
     /// time.
     async fn is_current(&self, new: &Candidates) -> bool {
         let entries = new.policies.iter().map(Streamed::entry).chain(new.cluster_policies.iter().map(Streamed::entry));
-        let (entries, state): (Vec<_>, _) = (entries.collect(), self.hub.state.lock().await);
-        entries.iter().all(|new| state.interest.policies_in(&new.namespace).any(|(_, held)| held.hash == new.hash))
+        for new in entries.collect::<Vec<_>>() {
+            let has = |state: &State| state.interest.policies_in(&new.namespace).any(|(_, held)| held.hash == new.hash);
+            if !self.hub.read(&new.namespace, has).await {
+                return false;
+            }
+        }
+        true
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use skep_netstream::report::{Lag, NodeLag, NodeState};
+use skep_netstream::v1::Partial;
 use tokio::time::Instant;
 
 use crate::interest::NodeId;
@@ -31,6 +32,8 @@ pub(crate) struct Progress {
     pub(crate) record: NodeRecord,
     /// The last revision that is known to have been in force.
     pub(crate) known: u64,
+    /// A later one from another server's report.
+    pub(crate) partial: Option<Partial>,
     /// The age of the oldest change in its last acknowledgement.
     pub(crate) lag: Option<Duration>,
     /// When another server last reported the node.
@@ -39,7 +42,7 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(crate) fn new(name: String, record: NodeRecord) -> Self {
-        Self { name, record, known: 0, lag: None, reported: None }
+        Self { name, record, known: 0, partial: None, lag: None, reported: None }
     }
 
     /// Whether pods wait for the node.
@@ -53,6 +56,25 @@ impl State {
     pub(crate) fn in_force(&self, node: NodeId) -> u64 {
         let here = self.followers.get(&node).map_or(0, |follower| follower.in_force(&self.log, self.revision));
         here.max(self.nodes.get(&node).map_or(0, |progress| progress.known))
+    }
+
+    /// The same for the objects of the namespace with this hash, or with `None` for all.
+    pub(crate) fn in_force_for(&self, node: NodeId, namespace: Option<u64>) -> u64 {
+        self.in_force(node).max(self.partial(node).revision_for(namespace))
+    }
+
+    /// The revision that is in force on all these nodes, except for some namespaces.
+    pub(crate) fn plan_partial(&self, nodes: impl Iterator<Item = NodeId>) -> Partial {
+        nodes.map(|node| self.partial(node)).fold(Partial::whole(self.revision), Partial::and)
+    }
+
+    fn partial(&self, node: NodeId) -> Partial {
+        let partial = match self.followers.get(&node) {
+            Some(follower) => follower.partial(&self.log, self.revision),
+            None => self.nodes.get(&node).and_then(|progress| progress.partial.clone()),
+        };
+        let whole = self.in_force(node);
+        partial.filter(|partial| partial.revision > whole).unwrap_or_else(|| Partial::whole(whole))
     }
 
     /// The nodes that pods wait for.
@@ -90,7 +112,9 @@ impl State {
             self.followers.iter().map(|(node, it)| (it.in_force(&self.log, self.revision), *node)).collect();
         revisions.sort_unstable();
         let behind = revisions.partition_point(|(revision, _)| *revision < self.changed).min(BEHIND_MAX);
+        let partial = self.plan_partial(self.followers.keys().copied());
         Report {
+            partial: (!partial.behind.is_empty()).then_some(partial),
             revision: revisions.get(behind).map_or(self.revision, |(revision, _)| *revision),
             behind: revisions[..behind].iter().map(|(revision, node)| (*node, *revision)).collect(),
             nodes: revisions.iter().map(|(_, node)| (*node, self.lag_of(*node, now))).collect(),
@@ -107,6 +131,7 @@ impl State {
             // This server's own report has the nodes that follow it.
             if !self.followers.contains_key(node) {
                 (progress.lag, progress.reported) = (*lag, Some(now));
+                progress.partial = report.partial.clone().map(|partial| Partial::whole(revision).and(partial));
             }
             progress.known = progress.known.max(reported);
         }

@@ -18,7 +18,7 @@ use skep_netmodel::{
 };
 use skep_netstream::report::HistoryEntry;
 use skep_netstream::v1::Entry;
-use skep_netstream::{NODE_FEATURE, Streamed, hash};
+use skep_netstream::{NODE_FEATURE, Streamed, hash, host_ports};
 
 use crate::cluster_policies::NodePeer;
 use crate::history;
@@ -185,12 +185,13 @@ fn pod(pod: Pod) -> Option<PodRecord> {
     let entry = Encoded::of(&pod.entry())?;
     let status = pod.status.unwrap_or_default();
     let texts = status.pod_ips.into_iter().flatten().map(|one| one.ip).chain(status.pod_ip);
-    let mut addresses: Vec<_> = texts.filter_map(|text| text.parse().ok()).collect();
+    let mut addresses: Vec<_> = texts.filter_map(|text| text.parse().ok()).take(PEER_ADDRESSES_MAX).collect();
     addresses.sort_unstable();
     addresses.dedup();
     Some(PodRecord {
         entry,
         uid: hash(pod.metadata.uid.unwrap_or_default()),
+        has_host_ports: pod.spec.as_ref().is_some_and(|spec| host_ports(spec).next().is_some()),
         node: pod.spec.and_then(|spec| spec.node_name).filter(|name| !name.is_empty()).map(hash),
         labels: pod.metadata.labels.unwrap_or_default().into(),
         addresses,

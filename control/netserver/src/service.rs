@@ -23,8 +23,9 @@ use tonic::{Request, Response, Status, Streaming};
 use tower::Service as _;
 
 use crate::follower::Follower;
-use crate::hub::{Hub, pace};
+use crate::hub::{Hub, tenant_of};
 use crate::interest::NodeId;
+use crate::state::State;
 use crate::{site, wait};
 
 /// A node may follow the stream if it may read this. The request also passes fairness and the audit
@@ -37,6 +38,12 @@ const REQUEST_BYTES_MAX: usize = 256 << 10;
 /// Labels of a pod that waits for nodes. A pod with more goes on at once, with an Event.
 #[doc(alias = "limit")]
 const LABELS_MAX: usize = 1_024;
+/// A pod has one address of each family.
+const ADDRESSES_MAX: usize = 8;
+/// The least time between two acknowledgements that a stream records. Of those that came meanwhile,
+/// it reads at most [`ACKS_MAX`] and records the last.
+const ACK_INTERVAL: Duration = Duration::from_millis(1);
+const ACKS_MAX: usize = 16;
 /// The timeout for a stream's first request, and for the initial list after the server's start.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// A first update counts against the concurrent ones for at most this long, so that slow nodes do
@@ -137,14 +144,16 @@ impl Network for NodeService {
         let (request, limits) = (request.into_inner(), self.hub.limits_of(self.node));
         let _permit = limits.waits.try_acquire().map_err(|_| Status::resource_exhausted("too many waits"))?;
         if request.labels.len() > LABELS_MAX
+            || request.addresses.len() > ADDRESSES_MAX
             || [&request.namespace, &request.name, &request.uid].iter().any(|it| it.len() > 253)
         {
             return Err(Status::invalid_argument(format!(
-                "expected at most {LABELS_MAX} labels, and names of at most 253 bytes"
+                "expected at most {LABELS_MAX} labels, {ADDRESSES_MAX} addresses, and names of at most 253 bytes"
             )));
         }
         let (timeout, mut services) = (Duration::from_millis(request.timeout_ms.into()).min(WAIT_MAX), None);
-        let waited = self.hub.wait(request.revision, timeout, |state| {
+        let tenant = tenant_of(self.node);
+        let waited = self.hub.wait((&tenant, &request.namespace), request.revision, timeout, |state| {
             let select = || state.services.selecting(&request.namespace, &request.labels).cloned().collect::<Vec<_>>();
             wait::plan_pod(state, self.node, &request, services.get_or_insert_with(select))
         });
@@ -160,21 +169,22 @@ impl Network for NodeService {
             return Ok(Response::new(FindPodResponse::default()));
         }
         self.check_follows().await?;
-        let state = self.hub.state.lock().await;
-        let owner = address.parse().ok().and_then(|address| state.interest.pod_at(address));
-        let named = name.split_once('/').map(|(namespace, name)| ObjectName::new(namespace, name));
-        let found = owner.map(AsRef::as_ref).or(named.as_ref()).and_then(|name| {
-            let addresses = state.interest.pod(name)?.addresses.iter().map(ToString::to_string).collect();
-            Some(FindPodResponse { name: name.to_string(), addresses })
-        });
-        Ok(Response::new(found.unwrap_or_default()))
+        let find = |state: &State| {
+            let owner = address.parse().ok().and_then(|address| state.interest.pod_at(address));
+            let named = name.split_once('/').map(|(namespace, name)| ObjectName::new(namespace, name));
+            owner.map(AsRef::as_ref).or(named.as_ref()).and_then(|name| {
+                let addresses = state.interest.pod(name)?.addresses.iter().map(ToString::to_string).collect();
+                Some(FindPodResponse { name: name.to_string(), addresses })
+            })
+        };
+        Ok(Response::new(self.hub.read(&tenant_of(self.node), find).await.unwrap_or_default()))
     }
 }
 
 impl NodeService {
     /// Only the stream is authorized, so the other calls depend on it.
     async fn check_follows(&self) -> Result<(), Status> {
-        match self.hub.state.lock().await.followers.contains_key(&self.node) {
+        match self.hub.read(&tenant_of(self.node), |state| state.followers.contains_key(&self.node)).await {
             true => Ok(()),
             false => Err(Status::unavailable("the node does not follow this server's network stream")),
         }
@@ -183,12 +193,14 @@ impl NodeService {
 
 impl Session {
     /// Runs until the stream ends, and then removes the follower.
-    async fn read_acks(self, mut requests: Streaming<FollowRequest>) {
+    async fn read_acks(self, requests: Streaming<FollowRequest>) {
+        let mut requests = requests.ready_chunks(ACKS_MAX);
         let read = async {
-            while let Ok(Some(request)) = requests.message().await {
-                let lag = self.hub.state.lock().await.ack(self.node, self.serial, request.revision, Instant::now());
+            while let Some(Ok(request)) = requests.next().await.and_then(|mut all| all.pop()) {
+                let lag = self.hub.state.lock().await.ack(self.node, self.serial, request, Instant::now());
                 lag.inspect(|lag| PROPAGATION.observe(lag.as_secs_f64()));
                 self.hub.request_evaluation();
+                sleep(ACK_INTERVAL).await;
             }
         };
         let lifetime = Duration::from_secs(rand::random_range(LIFETIME_S));
@@ -198,18 +210,18 @@ impl Session {
     }
 
     /// An update is made when the connection takes it, so a slow node gets fewer and larger ones.
+    /// The node thus decides when this stream is polled, so only separate tasks wait for what other
+    /// nodes need too.
     fn updates(self, wake: Arc<Notify>) -> BoxStream<'static, Result<Update, Status>> {
         let (ended, guard) = (self.end.clone().cancelled_owned(), self.end.clone().drop_guard());
         let updates = async_stream::stream! {
             let (_guard, mut head) = (guard, self.hub.head.subscribe());
-            let mut turn = Some(self.sync_turn().await);
+            let Ok(mut turn) = self.sync_turn().await.map(Some) else { return };
             loop {
                 head.mark_unchanged();
-                let (update, nodes) = {
-                    let mut state = self.hub.state.lock().await;
-                    (state.flush(self.node, self.serial), state.followers.len())
-                };
-                let Some((entries, commit)) = update else {
+                let flush = tokio::spawn(Arc::clone(&self.hub).flush(self.node, self.serial));
+                let Ok(update) = flush.await else { return };
+                let Some((entries, commit, pause)) = update else {
                     tokio::select! {
                         _ = head.changed() => {}
                         () = wake.notified() => {}
@@ -221,8 +233,8 @@ impl Session {
                 }
                 drop(turn.take());
                 // Timers have a resolution of a millisecond.
-                if pace(nodes) >= Duration::from_millis(1) {
-                    sleep(pace(nodes)).await;
+                if pause >= Duration::from_millis(1) {
+                    sleep(pause).await;
                 }
             }
         };
@@ -230,13 +242,15 @@ impl Session {
     }
 
     /// Waits for the turn of a first update. It ends when the result is dropped, or at a timeout.
-    async fn sync_turn(&self) -> oneshot::Sender<()> {
-        let (permit, (done, ended)) = (Arc::clone(&self.hub.syncs).acquire_owned().await, oneshot::channel());
+    fn sync_turn(&self) -> oneshot::Receiver<oneshot::Sender<()>> {
+        let (syncs, tenant, (begin, begun)) = (self.hub.syncs.clone(), tenant_of(self.node), oneshot::channel());
         tokio::spawn(async move {
+            let Ok(_permit) = syncs.acquire(&tenant).await else { return };
+            let (done, ended) = oneshot::channel();
+            drop(begin.send(done));
             let _either = timeout(SYNC_TIMEOUT, ended).await;
-            drop(permit);
         });
-        done
+        begun
     }
 }
 
@@ -252,4 +266,37 @@ fn parts(entries: Vec<Bytes>, commit: Commit) -> impl Iterator<Item = Update> {
         SENT.inc_by(bytes as u64);
         Some(Update { entries: part, commit: commit.take_if(|_| entries.peek().is_none()) })
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::poll;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stream_that_is_no_longer_polled_keeps_no_lock() {
+        let hub = Arc::new(Hub::default());
+        let session = Session { hub: Arc::clone(&hub), node: 1, serial: 1, end: CancellationToken::new() };
+        let (held, mut updates) = (hub.state.lock().await, session.updates(Arc::default()));
+        for _ in 0..4 {
+            assert!(poll!(updates.next()).is_pending());
+            tokio::task::yield_now().await;
+        }
+        drop(held);
+        timeout(OPEN_TIMEOUT, hub.read("other", |_| ())).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn many_requests_of_one_node_do_not_come_before_anothers() {
+        let (hub, order) = (Hub::default(), std::sync::Mutex::new(String::new()));
+        let read = async |tenant| hub.read(tenant, |_| order.lock().unwrap().push_str(tenant)).await;
+        let (held, mut all) = (hub.state.lock().await, pin!(futures::future::join_all(["a", "a", "a", "b"].map(read))));
+        assert!(poll!(&mut all).is_pending());
+        drop(held);
+        all.await;
+        assert_eq!(*order.lock().unwrap(), "abaa");
+    }
 }

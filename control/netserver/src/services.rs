@@ -7,6 +7,7 @@ use kube::ResourceExt as _;
 use skep_netmodel::ObjectName;
 use skep_netstream::hash;
 
+use crate::interest::decrement;
 use crate::record::Labels;
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -27,8 +28,9 @@ pub(crate) struct Services {
     slices: HashMap<ObjectName, SliceRecord>,
     /// The number of slices of each Service.
     slice_counts: HashMap<ObjectName, usize>,
-    /// For each pod, the hash of the Service's name in each slice that has it as ready.
-    ready_in: HashMap<u64, Vec<u64>>,
+    /// The number of endpoints that have a pod as ready, by the pod and the [`service_key`]. A slice
+    /// can name any UID, so it counts only in its own namespace.
+    ready_in: HashMap<(u64, u64), usize>,
 }
 
 impl SliceRecord {
@@ -65,20 +67,16 @@ impl Services {
         let service = |slice: &SliceRecord| ObjectName::new(&name.namespace, &slice.service);
         let old = self.slices.remove(name);
         if let Some(old) = &old {
-            let own = hash(&old.service);
+            let own = service_key(&name.namespace, &old.service);
             for pod in &old.ready {
-                let Some(services) = self.ready_in.get_mut(pod) else { continue };
-                services.iter().position(|service| *service == own).map(|at| services.swap_remove(at));
-                if services.is_empty() {
-                    self.ready_in.remove(pod);
-                }
+                decrement(&mut self.ready_in, &(*pod, own));
             }
             let count = self.slice_counts.remove(&service(old)).filter(|count| *count > 1);
             self.slice_counts.extend(count.map(|count| (service(old), count - 1)));
         }
         let Some(new) = new else { return old.as_ref().map(service) };
-        let (own, owner) = (hash(&new.service), service(&new));
-        new.ready.iter().for_each(|pod| self.ready_in.entry(*pod).or_default().push(own));
+        let (own, owner) = (service_key(&name.namespace, &new.service), service(&new));
+        new.ready.iter().for_each(|pod| *self.ready_in.entry((*pod, own)).or_default() += 1);
         *self.slice_counts.entry(owner.clone()).or_default() += 1;
         self.slices.insert(name.clone(), new);
         Some(owner)
@@ -98,8 +96,8 @@ impl Services {
     }
 
     /// Whether a slice of a Service has a pod as ready. `uid` is the hash of its UID.
-    pub(crate) fn is_ready_in(&self, uid: u64, service: &str) -> bool {
-        self.ready_in.get(&uid).is_some_and(|services| services.contains(&hash(service)))
+    pub(crate) fn is_ready_in(&self, uid: u64, namespace: &str, service: &str) -> bool {
+        self.ready_in.contains_key(&(uid, service_key(namespace, service)))
     }
 
     /// Whether a Service has a selector, but no EndpointSlice yet.
@@ -110,4 +108,8 @@ impl Services {
 
 fn label_key(namespace: &str, key: &str, value: &str) -> u64 {
     hash([namespace, key, value].join("\0"))
+}
+
+fn service_key(namespace: &str, name: &str) -> u64 {
+    hash([namespace, name].join("/"))
 }

@@ -13,21 +13,23 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use skep_apiserver::{Body, Caller, Site};
+use skep_fair::{FairPool, PoolLimits};
 use skep_netmodel::ObjectName;
 use skep_netstream::report::{PREFIX, Wait};
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-use crate::hub::Hub;
+use crate::hub::{Hub, blocking, pace};
 use crate::observed::read;
 use crate::preview::Previewer;
 use crate::wait::Audience;
 
 /// How long one request of `skep net wait` waits. The command repeats it until its own timeout.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Concurrent requests of `skep net wait` on one server. Further ones get 429.
+/// Concurrent requests of `skep net wait` on one server. One namespace may have an eighth of them.
+/// Further ones get 429.
 #[doc(alias = "limit")]
 const WAITS_MAX: usize = 1_024;
+const WAITS: PoolLimits = PoolLimits { permits: WAITS_MAX, tenant_permits: WAITS_MAX / 8, tenant_waiters: 64 };
 /// The bytes of the policies in one request of `skep net policy preview`. More get 400.
 #[doc(alias = "limit")]
 const BODY_BYTES_MAX: usize = 3 << 20;
@@ -40,7 +42,7 @@ const NODE_POLICIES: &str = "/apis/skep.io/v1alpha1/nodenetworkpolicies";
 pub(crate) struct ReportSite {
     hub: Arc<Hub>,
     previewer: Arc<Previewer>,
-    waits: Arc<Semaphore>,
+    waits: FairPool,
 }
 
 /// The result of a list.
@@ -67,7 +69,7 @@ impl Site for ReportSite {
 
 impl ReportSite {
     pub(crate) fn new(hub: &Arc<Hub>, previewer: &Arc<Previewer>) -> Self {
-        Self { hub: Arc::clone(hub), previewer: Arc::clone(previewer), waits: Arc::new(Semaphore::new(WAITS_MAX)) }
+        Self { hub: Arc::clone(hub), previewer: Arc::clone(previewer), waits: FairPool::new(WAITS) }
     }
 
     async fn route(&self, request: Request<Body>, caller: &Caller) -> Result<Response<Body>, Refusal> {
@@ -87,24 +89,34 @@ impl ReportSite {
             }
             ["lag"] => {
                 self.catch_up(&list(caller, "/api/v1/nodes?limit=1").await?).await?;
-                Ok(respond(StatusCode::OK, &self.hub.state.lock().await.plan_lag(Instant::now())))
+                Ok(respond(StatusCode::OK, &self.hub.read("", |state| state.plan_lag(Instant::now())).await))
             }
             ["history", namespace, name] => {
                 self.catch_up(&named("/api/v1", "services", namespace, name).await?).await?;
-                let history = self.hub.state.lock().await.history.of(&ObjectName::new(namespace, name));
+                let history =
+                    self.hub.read(namespace, |state| state.history.of(&ObjectName::new(namespace, name))).await;
                 let missing = || refusal(StatusCode::NOT_FOUND, &format!("there is no Service {namespace}/{name}"));
                 Ok(respond(StatusCode::OK, &history.ok_or_else(missing)?))
             }
             ["wait", "services", namespace, name] => {
-                self.wait(&named("/api/v1", "services", namespace, name).await?, Some(ObjectName::new(namespace, name)))
-                    .await
+                self.wait(
+                    namespace,
+                    &named("/api/v1", "services", namespace, name).await?,
+                    Some(ObjectName::new(namespace, name)),
+                )
+                .await
             }
             ["wait", "networkpolicies", namespace, name] => {
-                self.wait(&named("/apis/networking.k8s.io/v1", "networkpolicies", namespace, name).await?, None).await
+                self.wait(
+                    namespace,
+                    &named("/apis/networking.k8s.io/v1", "networkpolicies", namespace, name).await?,
+                    None,
+                )
+                .await
             }
             ["wait", resource @ ("clusternetworkpolicies" | "nodenetworkpolicies"), name] => {
                 let path = if resource == "nodenetworkpolicies" { NODE_POLICIES } else { CLUSTER_POLICIES };
-                self.wait(&list(caller, &format!("{path}?fieldSelector=metadata.name%3D{name}")).await?, None).await
+                self.wait("", &list(caller, &format!("{path}?fieldSelector=metadata.name%3D{name}")).await?, None).await
             }
             ["preview", since_s] => self.preview(caller, body, seconds(since_s)?).await,
             ["suggest", namespace, since_s] => {
@@ -130,8 +142,9 @@ impl ReportSite {
             .reserve(BODY_BYTES_MAX)
             .map_err(|error| refusal(StatusCode::TOO_MANY_REQUESTS, &error.to_string()))?;
         let body = timeout(BODY_TIMEOUT, read(body, BODY_BYTES_MAX)).await.map_err(|error| invalid(&error))?;
+        let body = body.map_err(|error| invalid(&error))?;
         let objects: Vec<Value> =
-            serde_json::from_slice(&body.map_err(|error| invalid(&error))?).map_err(|error| invalid(&error))?;
+            blocking(move || serde_json::from_slice(&body)).await.map_err(|error| invalid(&error))?;
         let mut paths = BTreeSet::new();
         for object in &objects {
             match (object["kind"].as_str(), object["metadata"]["namespace"].as_str().filter(|it| is_name(it))) {
@@ -155,20 +168,31 @@ impl ReportSite {
     }
 
     async fn catch_up(&self, listed: &Listed) -> Result<(), Refusal> {
-        let waited = self.hub.wait(listed.revision, WAIT_TIMEOUT, |_| Ok(Audience::Only([].into()))).await;
+        let waited = self.hub.reach(listed.revision, WAIT_TIMEOUT).await;
         waited.map_err(|problem| refusal(StatusCode::SERVICE_UNAVAILABLE, &problem))
     }
 
-    async fn wait(&self, listed: &Listed, service: Option<ObjectName>) -> Result<Response<Body>, Refusal> {
-        let _permit = self.waits.try_acquire().map_err(|_| refusal(StatusCode::TOO_MANY_REQUESTS, "too many waits"))?;
-        let (mut nodes, patience) = (0, crate::hub::pace(self.hub.state.lock().await.nodes.len()).saturating_mul(4));
-        let waited = self.hub.wait(listed.revision, WAIT_TIMEOUT.saturating_add(patience), |state| {
-            nodes = state.live().count();
-            match &service {
-                Some(name) if state.services.lacks_slices(name) => Err("the Service has no EndpointSlice".to_owned()),
-                _ => Ok(Audience::All),
-            }
-        });
+    async fn wait(
+        &self,
+        namespace: &str,
+        listed: &Listed,
+        service: Option<ObjectName>,
+    ) -> Result<Response<Body>, Refusal> {
+        let Ok(Ok(_permit)) = timeout(WAIT_TIMEOUT, self.waits.acquire(namespace)).await else {
+            return Err(refusal(StatusCode::TOO_MANY_REQUESTS, "too many waits"));
+        };
+        let (mut nodes, patience) =
+            (0, self.hub.read(namespace, |state| pace(state.nodes.len())).await.saturating_mul(4));
+        let waited =
+            self.hub.wait((namespace, namespace), listed.revision, WAIT_TIMEOUT.saturating_add(patience), |state| {
+                nodes = state.live().count();
+                match &service {
+                    Some(name) if state.services.lacks_slices(name) => {
+                        Err("the Service has no EndpointSlice".to_owned())
+                    }
+                    _ => Ok(Audience::All),
+                }
+            });
         let problem = waited.await.err();
         Ok(respond(StatusCode::OK, &Wait { exists: !listed.is_empty, nodes, problem }))
     }

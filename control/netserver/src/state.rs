@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skep_netmodel::ObjectName;
-use skep_netstream::v1::{Commit, Kind};
+use skep_netstream::v1::{Commit, FollowRequest, Kind, Partial};
 use skep_netstream::{Key, hash, namespace_value};
 use tokio::time::Instant;
 
@@ -27,6 +27,8 @@ pub(crate) struct State {
     pub(crate) changed: u64,
     /// The revision that was in force on all live nodes at the last evaluation.
     pub(crate) floor: u64,
+    /// The same, except for the namespaces that some are behind with.
+    pub(crate) partial_floor: Partial,
     pub(crate) log: Log,
     pub(crate) interest: Interest,
     pub(crate) cluster_policies: ClusterPolicies,
@@ -66,8 +68,10 @@ impl State {
     }
 
     /// Records an acknowledgement. Returns the age of the oldest change that it covers.
-    pub(crate) fn ack(&mut self, node: NodeId, serial: u64, revision: u64, now: Instant) -> Option<Duration> {
-        let lag = self.followers.get_mut(&node).filter(|follower| follower.serial == serial)?.ack(revision, now)?;
+    pub(crate) fn ack(&mut self, node: NodeId, serial: u64, ack: FollowRequest, now: Instant) -> Option<Duration> {
+        let follower = self.followers.get_mut(&node).filter(|follower| follower.serial == serial)?;
+        follower.set_partial(ack.partial);
+        let lag = follower.ack(ack.revision, now)?;
         self.nodes.entry(node).and_modify(|progress| progress.lag = Some(lag));
         Some(lag)
     }
@@ -75,7 +79,7 @@ impl State {
     /// Replaces a node's stream. The node may have rebooted, so nothing is known of its kernel.
     pub(crate) fn connect(&mut self, node: NodeId, follower: Follower) {
         self.followers.insert(node, follower);
-        self.nodes.entry(node).and_modify(|progress| progress.known = 0);
+        self.nodes.entry(node).and_modify(|progress| (progress.known, progress.partial) = (0, None));
     }
 
     pub(crate) fn disconnect(&mut self, node: NodeId, serial: u64) {

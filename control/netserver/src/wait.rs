@@ -26,44 +26,49 @@ pub(crate) enum Audience {
 pub(crate) type Plan = Result<Audience, String>;
 
 impl Hub {
+    /// Waits until the state has `revision`. The error is a sentence.
+    pub(crate) async fn reach(&self, revision: u64, timeout: Duration) -> Result<(), String> {
+        let mut revisions = self.revision.subscribe();
+        let reached = tokio::time::timeout(timeout, revisions.wait_for(|own| *own >= revision.max(1))).await;
+        reached.map(drop).map_err(|_| format!("the API server has not reached revision {revision}"))
+    }
+
     /// Waits until the state has `revision`, until `plan` accepts it, and until its audience has
-    /// that state.
+    /// that state of `namespace`, or of all if it is empty. The state is read in `tenant`'s turns.
     ///
     /// # Errors
     /// After `timeout`: what had not happened, as a sentence.
     pub(crate) async fn wait(
         &self,
+        (tenant, namespace): (&str, &str),
         revision: u64,
         timeout: Duration,
         mut plan: impl FnMut(&State) -> Plan,
     ) -> Result<(), String> {
         let (deadline, mut evaluated) = (Instant::now().plus(timeout), self.evaluated.subscribe());
-        let mut revisions = self.revision.subscribe();
-        if timeout_at(deadline, revisions.wait_for(|own| *own >= revision.max(1))).await.is_err() {
-            return Err(format!("the API server has not reached revision {revision}"));
-        }
+        self.reach(revision, timeout).await?;
         let (audience, revision) = loop {
-            let planned = {
-                let state = self.state.lock().await;
-                plan(&state).map(|audience| (audience, state.changed))
-            };
+            let planned = self.read(tenant, |state| plan(state).map(|audience| (audience, state.changed))).await;
             match planned {
                 Ok(planned) => break planned,
                 Err(problem) => timeout_at(deadline, evaluated.changed()).await.map(drop).map_err(|_| problem)?,
             }
         };
-        let mut is_first = true;
+        let (mut is_first, namespace) = (true, (!namespace.is_empty()).then(|| hash(namespace)));
         loop {
-            let (state, is_late) = (self.state.lock().await, Instant::now() >= deadline);
-            let late = match &audience {
-                Audience::All if state.floor >= revision => return Ok(()),
-                Audience::Only(nodes) if nodes.iter().all(|node| state.in_force(*node) >= revision) => return Ok(()),
-                _ if !is_late => None,
-                Audience::All => Some(state.late(state.live(), revision)),
-                Audience::Only(nodes) => Some(state.late(nodes.iter().copied(), revision)),
+            let check = |state: &State| {
+                let is_behind = |node: &NodeId| state.in_force_for(*node, namespace) < revision;
+                match &audience {
+                    Audience::All if state.floor.max(state.partial_floor.revision_for(namespace)) >= revision => {
+                        Some(None)
+                    }
+                    Audience::Only(nodes) if !nodes.iter().any(is_behind) => Some(None),
+                    _ if Instant::now() < deadline => None,
+                    Audience::All => Some(state.late(state.live().filter(is_behind), revision)),
+                    Audience::Only(nodes) => Some(state.late(nodes.iter().copied().filter(is_behind), revision)),
+                }
             };
-            drop(state);
-            if let Some(late) = late {
+            if let Some(late) = self.read(tenant, check).await {
                 return late.map_or(Ok(()), Err);
             }
             // The floor is not kept up to date while nobody waits.
@@ -85,7 +90,7 @@ pub(crate) fn plan_pod(state: &State, node: NodeId, request: &WaitRequest, servi
         Phase::Ready => (true, "do not have the pod as ready"),
         Phase::Stop | Phase::Unspecified => (false, "still have the pod as ready"),
     };
-    match services.find(|service| state.services.is_ready_in(uid, service) != is_ready) {
+    match services.find(|service| state.services.is_ready_in(uid, &request.namespace, service) != is_ready) {
         Some(service) => Err(format!("the EndpointSlices of Service {service} {change}")),
         None => Ok(Audience::All),
     }

@@ -6,11 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::stream::BoxStream;
 use futures::{StreamExt as _, stream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
 use skep_clock::InstantExt as _;
-use tokio::sync::{Semaphore, watch};
+use skep_fair::{FairPool, PoolLimits};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_stream::wrappers::WatchStream;
 use tonic::body::Body;
@@ -20,7 +22,7 @@ use tower::util::BoxCloneSyncService;
 use crate::fallback;
 use crate::replica::Replica;
 use crate::v1::network_client::NetworkClient;
-use crate::v1::{Commit, FindPodRequest, FindPodResponse, FollowRequest, Phase, WaitRequest, WaitResponse};
+use crate::v1::{Commit, FindPodRequest, FindPodResponse, FollowRequest, Partial, Phase, WaitRequest, WaitResponse};
 
 /// How long the start, the availability or the termination of a pod waits for other nodes. The pod
 /// then goes on, and gets an Event that names them.
@@ -28,7 +30,7 @@ use crate::v1::{Commit, FindPodRequest, FindPodResponse, FollowRequest, Phase, W
 pub const WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Concurrent waits of a node. Each takes one of its connection's HTTP/2 streams.
-const WAITS_MAX: usize = 128;
+const WAITS: PoolLimits = PoolLimits { permits: 128, tenant_permits: 110, tenant_waiters: usize::MAX };
 /// How long after its timeout the response to a wait may arrive.
 const WAIT_SLACK: Duration = Duration::from_millis(500);
 /// The largest part of an update. The last one may list the hashes of all entries.
@@ -58,6 +60,11 @@ pub trait Sink: Send + Sync {
 
     /// The revision that is in force.
     fn marked(&self) -> watch::Receiver<u64>;
+
+    /// A later revision that is in force for most namespaces.
+    fn partial(&self) -> watch::Receiver<Option<Partial>> {
+        watch::channel(None).1
+    }
 }
 
 /// An update does not fit the node's entries.
@@ -80,7 +87,7 @@ pub struct Client(Arc<Shared>);
 
 struct Shared {
     transport: Transport,
-    waits: Semaphore,
+    waits: FairPool,
     /// Whether the server is too old for the stream.
     is_unsupported: AtomicBool,
 }
@@ -94,7 +101,7 @@ impl std::fmt::Debug for Client {
 impl Client {
     /// A client that has not connected yet.
     pub fn new(transport: Transport) -> Self {
-        Self(Arc::new(Shared { transport, waits: Semaphore::new(WAITS_MAX), is_unsupported: AtomicBool::new(false) }))
+        Self(Arc::new(Shared { transport, waits: FairPool::new(WAITS), is_unsupported: AtomicBool::new(false) }))
     }
 
     /// Keeps a replica up to date, and never returns. While the server is too old for the stream,
@@ -149,13 +156,13 @@ impl Client {
         };
         let mut failure = "timed out".to_owned();
         let attempts = async {
-            let _permit = self.0.waits.acquire().await;
+            let _permit = self.0.waits.acquire(&request.namespace).await;
             while self.is_supported() {
                 request.timeout_ms = deadline.duration_since(Instant::now()).as_millis().try_into().unwrap_or(0);
                 match self.grpc().wait(request.clone()).await {
                     Ok(response) => return response.into_inner(),
                     Err(status) if is_unsupported(&status) => break,
-                    Err(status) if status.code() == Code::InvalidArgument => {
+                    Err(status) if matches!(status.code(), Code::InvalidArgument | Code::OutOfRange) => {
                         return WaitResponse { problem: describe(&status), has_service: false };
                     }
                     Err(status) => failure = describe(&status),
@@ -201,10 +208,9 @@ impl Client {
     async fn stream(&self, sink: &impl Sink) -> Result<(), Status> {
         let (revision, digest) = sink.position();
         // Acknowledgements begin after the first update. Earlier marks may be of another history.
-        let (begin, begun) = tokio::sync::oneshot::channel::<watch::Receiver<u64>>();
-        let acks = stream::once(begun).flat_map(|marked| stream::iter(marked).flat_map(WatchStream::new));
-        let acks = acks.map(|revision| FollowRequest { revision, digest: 0 });
-        let requests = stream::iter([FollowRequest { revision, digest }]).chain(acks);
+        let (begin, begun) = tokio::sync::oneshot::channel::<BoxStream<'static, FollowRequest>>();
+        let later = stream::once(begun).flat_map(|acks| acks.unwrap_or_else(|_| stream::empty().boxed()));
+        let requests = stream::iter([FollowRequest { revision, digest, partial: None }]).chain(later).boxed();
         let opened = timeout(OPEN_TIMEOUT, self.grpc().follow(requests)).await;
         let mut updates = opened.map_err(|_| Status::deadline_exceeded("timed out"))??.into_inner();
         let (mut entries, mut begin) = (Vec::new(), Some(begin));
@@ -215,11 +221,23 @@ impl Client {
             applied.map_err(|error| Status::data_loss(error.to_string()))?;
             if let Some(begin) = begin.take() {
                 tracing::debug!(from = revision, to = commit.revision, "network stream opened");
-                let _ended = begin.send(sink.marked());
+                let _ended = begin.send(acks(sink));
             }
         }
         Ok(())
     }
+}
+
+/// The current acknowledgement, and one after each change.
+fn acks(sink: &impl Sink) -> BoxStream<'static, FollowRequest> {
+    let (marked, partial) = (sink.marked(), sink.partial());
+    let changes = stream::select(
+        WatchStream::new(marked.clone()).map(drop),
+        WatchStream::from_changes(partial.clone()).map(drop),
+    );
+    changes
+        .map(move |()| FollowRequest { revision: *marked.borrow(), digest: 0, partial: partial.borrow().clone() })
+        .boxed()
 }
 
 /// An older server answers with 403 or 404. A server with the stream never uses these codes.

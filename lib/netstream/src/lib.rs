@@ -13,7 +13,7 @@
 //!   entry;
 //! * a replica whose digest differs from the server's is loaded again.
 //!
-//! Tasks: none; the caller runs [`Client::run`]. Channels: a `watch` channel holds the revision to
+//! Tasks: none; the caller runs [`Client::run`]. Channels: `watch` channels hold the revisions to
 //! acknowledge.
 
 #![forbid(unsafe_code)]
@@ -24,13 +24,15 @@ mod codec;
 mod entry;
 mod fallback;
 mod object;
+mod partial;
 mod reader;
 mod replica;
 pub mod report;
 
 pub use client::{Client, Diverged, Sink, Transport, WAIT_MAX, Waited};
 pub use entry::{Key, hash};
-pub use object::{Streamed, namespace_value};
+pub use object::{Streamed, host_ports, namespace_value};
+pub use partial::BEHIND_NAMESPACES_MAX;
 pub use reader::{Item, Mark, Reader};
 pub use replica::Replica;
 

@@ -1,14 +1,18 @@
 //! Reduces objects to the values of entries, and restores objects with those fields.
 //!
 //! A field that a node's model, DNS server, ingress proxy or service links read must be kept here.
+//!
+//! Stored objects may predate a check at admission, so fields are bounded here too. Labels, ports
+//! and the rules of policies are never cut, which could allow more. The size of an object bounds
+//! them, and nodes count them before use.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::{
-    Container, ContainerPort, Namespace, Node, NodeAddress, NodeCondition, NodeSpec, NodeStatus, Pod, PodIP, PodSpec,
-    PodStatus, Service, ServicePort, ServiceSpec, ServiceStatus,
+    Container, ContainerPort, LoadBalancerIngress, LoadBalancerStatus, Namespace, Node, NodeAddress, NodeCondition,
+    NodeSpec, NodeStatus, Pod, PodIP, PodSpec, PodStatus, Service, ServicePort, ServiceSpec, ServiceStatus,
 };
 use k8s_openapi::api::discovery::v1::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
@@ -20,8 +24,8 @@ use prost::Message as _;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skep_netmodel::{
-    AUDIT, ClusterNetworkPolicy, HAS_POLICIES, ObjectName, WEIGHTS, WIREGUARD_KEYS, WIREGUARD_POD_RANGES,
-    WIREGUARD_ROTATE,
+    AUDIT, ClusterNetworkPolicy, HAS_POLICIES, ON_OTHER_NODE, ObjectName, WEIGHTS, WIREGUARD_KEYS,
+    WIREGUARD_POD_RANGES, WIREGUARD_ROTATE,
 };
 
 use crate::entry::{Key, hash};
@@ -34,8 +38,16 @@ const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 /// The prefix of the annotations of a Service that nodes read.
 const SERVICE_ANNOTATIONS: &str = "service.skep.io/";
 const INTERNAL_IP: &str = "InternalIP";
-/// No valid annotation of a Node that other nodes read is longer.
-const NODE_ANNOTATION_LEN_MAX: usize = 128;
+/// The bytes of a name or an annotation that nodes get. No valid one that they read is longer.
+#[doc(alias = "limit")]
+const TEXT_LEN_MAX: usize = 256;
+/// The items that nodes get of a short list: a Node's or a pod's addresses, pod CIDRs, an
+/// endpoint's hints, and a Service's annotations. Further ones are ignored.
+#[doc(alias = "limit")]
+const LIST_LEN_MAX: usize = 32;
+/// The bytes of an EndpointSlice's annotation with weights. Nodes do not get a longer one.
+#[doc(alias = "limit")]
+const WEIGHTS_LEN_MAX: usize = 64 << 10;
 
 /// A kind of object in the stream.
 pub trait Streamed: Resource<DynamicType = ()> + Default + Send + Sync + 'static {
@@ -78,6 +90,15 @@ pub fn namespace_value(labels: &BTreeMap<String, String>, has_policies: bool) ->
     v1::Namespace { labels: labels.clone(), has_policies }.encode_to_vec().into()
 }
 
+/// The host ports in a pod's entry.
+pub fn host_ports(spec: &PodSpec) -> impl Iterator<Item = v1::Port> {
+    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    containers.flat_map(|one| one.ports.iter().flatten()).filter_map(|one| {
+        let host_port = one.host_port.filter(|number| *number != 0)?;
+        Some(v1::Port { host_port, ..port(None, one.protocol.as_ref(), one.container_port) })
+    })
+}
+
 impl Streamed for Namespace {
     const STREAM_KIND: Kind = Kind::Namespace;
 
@@ -104,10 +125,12 @@ impl Streamed for Node {
         let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
         let listed = spec.and_then(|spec| spec.pod_cidrs.clone()).filter(|cidrs| !cidrs.is_empty());
         let annotations = WIREGUARD_KEYS.into_iter().chain([WIREGUARD_ROTATE, WIREGUARD_POD_RANGES]);
-        let annotation = |key| Some(self.annotations().get(key)?.chars().take(NODE_ANNOTATION_LEN_MAX).collect());
+        let annotation = |key| self.annotations().get(key).map(cut);
         let node = v1::Node {
-            addresses: addresses.filter(|one| one.type_ == INTERNAL_IP).map(|one| one.address.clone()).collect(),
-            pod_cidrs: listed.unwrap_or_else(|| spec.and_then(|spec| spec.pod_cidr.clone()).into_iter().collect()),
+            addresses: ips(addresses.filter(|one| one.type_ == INTERNAL_IP).map(|one| &one.address)),
+            pod_cidrs: short(
+                listed.unwrap_or_else(|| spec.and_then(|spec| spec.pod_cidr.clone()).into_iter().collect()),
+            ),
             is_ready: conditions.any(|one| one.type_ == "Ready" && one.status == "True"),
             annotations: annotations.filter_map(|key| Some((key.to_owned(), annotation(key)?))).collect(),
         };
@@ -148,17 +171,24 @@ impl Streamed for Service {
 
     fn value(&self) -> Option<Bytes> {
         let kept = |all: &BTreeMap<String, String>, keeps: fn(&str) -> bool| {
-            all.iter().filter(|(key, _)| keeps(key)).map(|(key, value)| (key.clone(), value.clone())).collect()
+            all.iter()
+                .filter(|(key, _)| keeps(key))
+                .take(LIST_LEN_MAX)
+                .map(|(key, value)| (cut(key), cut(value)))
+                .collect()
         };
-        let balancer = self.status.as_ref().and_then(|status| status.load_balancer.clone());
+        let ingress = self.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
+        let address = |one: &LoadBalancerIngress| {
+            let [ip, ip_mode, hostname] = [&one.ip, &one.ip_mode, &one.hostname].map(|text| text.as_ref().map(cut));
+            LoadBalancerIngress { ip, ip_mode, hostname, ports: None }
+        };
+        let balancer = ingress.map(|all| LoadBalancerStatus { ingress: Some(all.iter().map(address).collect()) });
         let value = ServiceValue {
             labels: kept(self.labels(), |key| [HEADLESS, PROXY_NAME].contains(&key)),
             annotations: kept(self.annotations(), |key| key.starts_with(SERVICE_ANNOTATIONS)),
             created: self.metadata.creation_timestamp.as_ref().map(|time| time.0.as_second()),
             spec: self.spec.clone().map(without_unused),
-            status: balancer
-                .filter(|balancer| balancer.ingress.is_some())
-                .map(|balancer| ServiceStatus { load_balancer: Some(balancer), conditions: None }),
+            status: balancer.map(|balancer| ServiceStatus { load_balancer: Some(balancer), conditions: None }),
         };
         serde_json::to_vec(&value).ok().map(Bytes::from)
     }
@@ -187,6 +217,13 @@ fn without_unused(spec: ServiceSpec) -> ServiceSpec {
         type_: unless(spec.type_, "ClusterIP"),
         session_affinity: unless(spec.session_affinity, "None"),
         internal_traffic_policy: unless(spec.internal_traffic_policy, "Cluster"),
+        external_name: spec.external_name.map(cut),
+        load_balancer_class: spec.load_balancer_class.map(cut),
+        load_balancer_source_ranges: spec
+            .load_balancer_source_ranges
+            .map(|all| all.iter().map(|it| cut(it.trim())).collect()),
+        load_balancer_ip: None,
+        traffic_distribution: None,
         ip_families: None,
         ip_family_policy: None,
         ..spec
@@ -205,7 +242,12 @@ impl Streamed for EndpointSlice {
             address_type: if self.address_type == "IPv4" { String::new() } else { self.address_type.clone() },
             ports: ports.filter_map(|one| Some(port(one.name.as_ref(), one.protocol.as_ref(), one.port?))).collect(),
             endpoints: self.endpoints.iter().flatten().filter_map(encode_endpoint).collect(),
-            weights: self.annotations().get(WEIGHTS).cloned().unwrap_or_default(),
+            weights: self
+                .annotations()
+                .get(WEIGHTS)
+                .filter(|it| it.len() <= WEIGHTS_LEN_MAX)
+                .cloned()
+                .unwrap_or_default(),
         };
         Some(slice.encode_to_vec().into())
     }
@@ -216,7 +258,7 @@ impl Streamed for EndpointSlice {
         let annotations = filled(weights).map(|weights| [(WEIGHTS.to_owned(), weights)].into());
         let headless = is_headless.then(|| (HEADLESS.to_owned(), String::new()));
         let labels = Some([(SERVICE_NAME.to_owned(), service)].into_iter().chain(headless).collect());
-        let port = |v1::Port { name, protocol, number }| EndpointPort {
+        let port = |v1::Port { name, protocol, number, .. }| EndpointPort {
             name: Some(name),
             protocol: filled(protocol),
             port: Some(number),
@@ -245,16 +287,16 @@ fn encode_endpoint(endpoint: &Endpoint) -> Option<v1::Endpoint> {
     };
     let EndpointHints { for_nodes, for_zones } = endpoint.hints.clone().unwrap_or_default();
     Some(v1::Endpoint {
-        addresses: endpoint.addresses.iter().skip(usize::from(!ip.is_empty())).cloned().collect(),
+        addresses: endpoint.addresses.iter().skip(usize::from(!ip.is_empty())).map(cut).collect(),
         ip,
         // Readers take an absent `ready` as true, and then ignore `serving`.
         ready: ready.filter(|ready| !ready),
         serving: serving.filter(|_| ready == Some(false)),
         terminating: terminating == Some(true),
         node: endpoint.node_name.as_ref().map_or(0, hash),
-        hostname: endpoint.hostname.clone().unwrap_or_default(),
-        for_zones: for_zones.into_iter().flatten().map(|zone| zone.name).collect(),
-        for_nodes: for_nodes.into_iter().flatten().map(|node| node.name).collect(),
+        hostname: endpoint.hostname.as_ref().map(cut).unwrap_or_default(),
+        for_zones: short(for_zones.into_iter().flatten().map(|zone| zone.name)),
+        for_nodes: short(for_nodes.into_iter().flatten().map(|node| node.name)),
     })
 }
 
@@ -291,9 +333,9 @@ impl Streamed for Pod {
         let (spec, status) = (self.spec.as_ref()?, self.status.as_ref());
         let has_ended = matches!(status.and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"));
         let listed = status.into_iter().flat_map(|status| status.pod_ips.iter().flatten());
-        let mut addresses: Vec<String> = listed.map(|one| one.ip.clone()).collect();
+        let mut addresses = ips(listed.map(|one| &one.ip));
         if addresses.is_empty() {
-            addresses.extend(status.and_then(|status| status.pod_ip.clone()));
+            addresses = ips(status.and_then(|status| status.pod_ip.as_ref()));
         }
         let node = spec.node_name.as_ref().filter(|name| !name.is_empty());
         if has_ended || spec.host_network == Some(true) || (node.is_none() && addresses.is_empty()) {
@@ -303,27 +345,26 @@ impl Streamed for Pod {
         let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten().filter(is_sidecar));
         let named = containers.flat_map(|one| one.ports.iter().flatten()).filter(|one| one.name.is_some());
         let ports = named.map(|one| port(one.name.as_ref(), one.protocol.as_ref(), one.container_port)).collect();
-        Some(
-            v1::Pod { labels: self.labels().clone(), node: node.map_or(0, hash), addresses, ports }
-                .encode_to_vec()
-                .into(),
-        )
+        let (labels, node, host_ports) = (self.labels().clone(), node.map_or(0, hash), host_ports(spec).collect());
+        Some(v1::Pod { labels, node, addresses, ports, host_ports }.encode_to_vec().into())
     }
 
     fn from_value(value: &[u8], node: &str) -> Option<Self> {
         let pod = v1::Pod::decode(value).ok()?;
-        let port = |v1::Port { name, protocol, number }| ContainerPort {
-            name: Some(name),
+        let port = |v1::Port { name, protocol, number, host_port }| ContainerPort {
+            name: (host_port == 0).then_some(name),
+            host_port: (host_port != 0).then_some(host_port),
             protocol: filled(protocol),
             container_port: number,
             ..ContainerPort::default()
         };
-        let ports = Some(pod.ports.into_iter().map(port).collect());
+        let ports = Some(pod.ports.into_iter().chain(pod.host_ports).map(port).collect());
         let (containers, node_name) =
             (vec![Container { ports, ..Container::default() }], (pod.node == hash(node)).then(|| node.to_owned()));
+        let annotations = node_name.is_none().then(|| [(ON_OTHER_NODE.to_owned(), String::new())].into());
         let pod_ips = Some(pod.addresses.into_iter().map(|ip| PodIP { ip }).collect());
         Some(Self {
-            metadata: ObjectMeta { labels: Some(pod.labels), ..ObjectMeta::default() },
+            metadata: ObjectMeta { labels: Some(pod.labels), annotations, ..ObjectMeta::default() },
             spec: Some(PodSpec { containers, node_name, ..PodSpec::default() }),
             status: Some(PodStatus { pod_ips, ..PodStatus::default() }),
         })
@@ -341,7 +382,7 @@ struct PolicyValue<S> {
 }
 
 fn encode_policy(spec: &impl Serialize, annotations: &BTreeMap<String, String>) -> Option<Bytes> {
-    serde_json::to_vec(&PolicyValue { spec, audit: annotations.get(AUDIT).cloned() }).ok().map(Bytes::from)
+    serde_json::to_vec(&PolicyValue { spec, audit: annotations.get(AUDIT).map(cut) }).ok().map(Bytes::from)
 }
 
 fn decode_policy<S: DeserializeOwned>(value: &[u8]) -> Option<(ObjectMeta, S)> {
@@ -375,7 +416,21 @@ impl Streamed for ClusterNetworkPolicy {
 
 fn port(name: Option<&String>, protocol: Option<&String>, number: i32) -> v1::Port {
     let protocol = protocol.filter(|protocol| *protocol != "TCP").cloned().unwrap_or_default();
-    v1::Port { name: name.cloned().unwrap_or_default(), protocol, number }
+    v1::Port { name: name.map(cut).unwrap_or_default(), protocol, number, host_port: 0 }
+}
+
+fn cut(text: impl AsRef<str>) -> String {
+    let text = text.as_ref();
+    text[..text.floor_char_boundary(TEXT_LEN_MAX)].to_owned()
+}
+
+fn short(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
+    texts.into_iter().take(LIST_LEN_MAX).map(cut).collect()
+}
+
+/// A short list of the texts that are IP addresses.
+fn ips<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+    short(texts.into_iter().filter(|text| text.parse::<IpAddr>().is_ok()))
 }
 
 fn filled(text: String) -> Option<String> {

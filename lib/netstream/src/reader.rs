@@ -14,7 +14,8 @@ use skep_netmodel::ClusterNetworkPolicy;
 
 use crate::object::Streamed;
 use crate::replica::{Batch, Replica};
-use crate::v1::{Entry, Kind};
+use crate::v1::{Entry, Kind, Partial};
+use crate::{BEHIND_NAMESPACES_MAX, hash};
 
 /// An event of one kind, or the end of an update.
 pub enum Item {
@@ -65,6 +66,15 @@ impl Mark {
     pub fn done(self) {
         let Registration { replica, id, .. } = &*self.reader.0;
         replica.change(|state| state.mark(*id, self.number, self.revision));
+    }
+
+    /// Records that they are in force, except for those of some namespaces.
+    pub fn done_except<'a>(&self, namespaces: impl ExactSizeIterator<Item = &'a String>) {
+        if namespaces.len() <= BEHIND_NAMESPACES_MAX {
+            let Registration { replica, id, .. } = &*self.reader.0;
+            let partial = Partial { revision: self.revision, behind: namespaces.map(hash).collect() };
+            replica.change(|state| state.mark_partial(*id, self.number, partial));
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::client::{Diverged, Sink};
 use crate::entry::Key;
-use crate::v1::{Commit, Entry, Hashes, Kind};
+use crate::v1::{Commit, Entry, Hashes, Kind, Partial};
 
 /// A reader with this many more pending keys than there are entries gets a new list instead.
 const PENDING_EXCESS_MAX: usize = 1_024;
@@ -24,6 +24,8 @@ struct Shared {
     state: Mutex<State>,
     /// The revision that all readers have marked.
     marked: watch::Sender<u64>,
+    /// A later one that they have marked for most namespaces.
+    partial: watch::Sender<Option<Partial>>,
 }
 
 #[derive(Default)]
@@ -55,6 +57,8 @@ pub(crate) struct Cursor {
     done: u64,
     /// The revision in the kernel while the reader is not settled.
     marked: u64,
+    /// The number of a later batch that is written except for some namespaces.
+    partial: Option<(u64, Partial)>,
     pub(crate) wake: Arc<Notify>,
 }
 
@@ -75,6 +79,19 @@ impl Cursor {
         self.pending.as_ref().is_some_and(BTreeSet::is_empty) && self.done == self.taken
     }
 
+    /// The latest revision that the reader has written at least in part. `revision` is the replica's.
+    fn partial(&self, revision: u64) -> Partial {
+        match self.partial.clone() {
+            Some((number, partial))
+                if number == self.taken && self.pending.as_ref().is_some_and(BTreeSet::is_empty) =>
+            {
+                Partial { revision, ..partial }
+            }
+            Some((_, partial)) => partial,
+            None => Partial::whole(self.marked),
+        }
+    }
+
     fn wants(&self, key: &Key) -> bool {
         self.kinds.iter().any(|kind| i32::from(*kind) == key.kind)
     }
@@ -83,7 +100,8 @@ impl Cursor {
 impl Replica {
     /// An empty replica for the node with this name. Readers get nothing before the first update.
     pub fn new(node: &str) -> Self {
-        Self(Arc::new(Shared { node: node.to_owned(), state: Mutex::default(), marked: watch::Sender::default() }))
+        let (state, marked, partial) = Default::default();
+        Self(Arc::new(Shared { node: node.to_owned(), state, marked, partial }))
     }
 
     pub(crate) fn node(&self) -> &str {
@@ -99,8 +117,12 @@ impl Replica {
         let mut state = self.state();
         let changed = change(&mut state);
         let unsettled = state.cursors.values().filter(|cursor| cursor.marks && !cursor.is_settled());
-        let marked = unsettled.map(|cursor| cursor.marked).fold(state.revision.unwrap_or(0), u64::min);
+        let revision = state.revision.unwrap_or(0);
+        let marked = unsettled.clone().map(|cursor| cursor.marked).fold(revision, u64::min);
+        let partial = unsettled.map(|cursor| cursor.partial(revision)).fold(Partial::whole(revision), Partial::and);
+        let partial = (partial.revision > marked).then_some(partial);
         self.0.marked.send_if_modified(|held| std::mem::replace(held, marked) != marked);
+        self.0.partial.send_if_modified(|held| std::mem::replace(held, partial) != *held);
         changed
     }
 
@@ -134,6 +156,10 @@ impl Sink for Replica {
 
     fn marked(&self) -> watch::Receiver<u64> {
         self.0.marked.subscribe()
+    }
+
+    fn partial(&self) -> watch::Receiver<Option<Partial>> {
+        self.0.partial.subscribe()
     }
 }
 
@@ -172,9 +198,11 @@ impl State {
         for cursor in self.cursors.values_mut() {
             if revision < before {
                 // The store was restored. Marks from before say nothing about the new revisions.
-                (cursor.pending, cursor.marked, cursor.done) = (None, 0, cursor.taken);
+                (cursor.pending, cursor.marked, cursor.done, cursor.partial) = (None, 0, cursor.taken, None);
             } else if cursor.is_settled() {
                 cursor.marked = before;
+            } else if let Some((number, _)) = cursor.partial {
+                cursor.partial = Some((number, cursor.partial(before)));
             }
             let wanted: Vec<&Key> = changes.keys().filter(|key| cursor.wants(key)).collect();
             if let Some(pending) = &mut cursor.pending {
@@ -196,7 +224,8 @@ impl State {
     /// Adds a reader of some kinds, and returns its ID.
     pub(crate) fn add_cursor(&mut self, kinds: Vec<Kind>, marks: bool) -> u64 {
         self.next_cursor += 1;
-        let cursor = Cursor { kinds, pending: None, marks, taken: 0, done: 0, marked: 0, wake: Arc::default() };
+        let cursor =
+            Cursor { kinds, pending: None, marks, taken: 0, done: 0, marked: 0, partial: None, wake: Arc::default() };
         self.cursors.insert(self.next_cursor, cursor);
         self.next_cursor
     }
@@ -222,6 +251,14 @@ impl State {
     pub(crate) fn mark(&mut self, id: u64, number: u64, revision: u64) {
         if let Some(cursor) = self.cursors.get_mut(&id).filter(|cursor| number > cursor.done) {
             (cursor.done, cursor.marked) = (number, revision);
+            cursor.partial.take_if(|(partial, _)| *partial <= number);
+        }
+    }
+
+    /// Records that a reader has written its batch `number`, except for some namespaces.
+    pub(crate) fn mark_partial(&mut self, id: u64, number: u64, partial: Partial) {
+        if let Some(cursor) = self.cursors.get_mut(&id).filter(|cursor| number > cursor.done) {
+            cursor.partial = Some((number, partial));
         }
     }
 }

@@ -15,7 +15,6 @@ async fn nodes_of_an_upgraded_cluster_lose_only_the_permission_to_read_all_pods_
     let (admin, node) = (api.client("admin", &["system:masters"]), api.client("system:node:a", &["system:nodes"]));
     let roles = Api::<ClusterRole>::all(admin.clone());
     let rule = json!({"apiGroups": [""], "resources": ["namespaces", "nodes", "pods"], "verbs": ["list"]});
-    roles.patch(ROLE, &PatchParams::default(), &Patch::Merge(json!({"rules": [rule]}))).await.unwrap();
     let may_list = async || {
         use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
         let all = ListParams::default();
@@ -26,7 +25,14 @@ async fn nodes_of_an_upgraded_cluster_lose_only_the_permission_to_read_all_pods_
             Api::<Pod>::all(node.clone()).list(&all.clone().fields("spec.nodeName=a")).await.is_ok(),
         ]
     };
-    assert_eq!(may_list().await, [true; 4]);
-    restrict_nodes(&admin).await.unwrap();
-    assert_eq!(may_list().await, [false, false, true, true]);
+    let (start, end) = (Timestamp::UNIX_EPOCH, Timestamp::UNIX_EPOCH + OLDER_NODES_GRACE);
+    for (is_upgraded, now) in [(true, start), (false, end)] {
+        roles.patch(ROLE, &PatchParams::default(), &Patch::Merge(json!({"rules": [rule]}))).await.unwrap();
+        for early in [start, end - Duration::from_secs(1)] {
+            restrict_nodes(&admin, false, early).await.unwrap();
+            assert_eq!(may_list().await, [true; 4]);
+        }
+        restrict_nodes(&admin, is_upgraded, now).await.unwrap();
+        assert_eq!(may_list().await, [false, false, true, true]);
+    }
 }

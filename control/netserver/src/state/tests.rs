@@ -83,7 +83,10 @@ impl World {
 
     fn connect(&mut self, name: &str, replica: &Replica) {
         let (revision, digest) = replica.position();
-        self.state.connect(hash(name), Follower::new(1, FollowRequest { revision, digest }, CancellationToken::new()));
+        self.state.connect(
+            hash(name),
+            Follower::new(1, FollowRequest { revision, digest, partial: None }, CancellationToken::new()),
+        );
     }
 
     /// Sends a node its update. Returns the number of entries, if there is one.
@@ -99,7 +102,7 @@ impl World {
 
     fn send_and_ack(&mut self, name: &str, replica: &Replica) -> Option<usize> {
         let sent = self.send(name, replica);
-        self.state.ack(hash(name), 1, replica.position().0, Instant::now());
+        self.state.ack(hash(name), 1, ack(replica.position().0), Instant::now());
         sent
     }
 
@@ -112,6 +115,10 @@ impl World {
         self.send_and_ack(name, &replica);
         replica
     }
+}
+
+fn ack(revision: u64) -> FollowRequest {
+    FollowRequest { revision, ..FollowRequest::default() }
 }
 
 fn list<K: Streamed + Clone>(replica: &Replica) -> Vec<K> {
@@ -350,6 +357,8 @@ fn a_terminating_pod_waits_for_its_slices_and_then_for_the_nodes_of_all_servers(
         plan_pod(&world.state, 0, &stop, &["web".to_owned()]).err().unwrap(),
         "the EndpointSlices of Service web still have the pod as ready"
     );
+    // A slice of another namespace has no say.
+    world.write(SLICES, "other/web-1", slice(false));
     world.write(SLICES, "n/web-1", slice(true));
     assert!(matches!(plan_pod(&world.state, 0, &stop, &["web".to_owned()]), Ok(Audience::All)));
 
@@ -368,7 +377,7 @@ fn a_terminating_pod_waits_for_its_slices_and_then_for_the_nodes_of_all_servers(
     world.write(LEASES, "kube-system/skep-network-1", report(&other));
     assert_eq!(late(&world).unwrap(), format!("node c has not acknowledged revision {revision}"));
     // A node cannot acknowledge more than it was sent.
-    other.state.ack(hash("c"), 1, u64::MAX, Instant::now());
+    other.state.ack(hash("c"), 1, ack(u64::MAX), Instant::now());
     world.write(LEASES, "kube-system/skep-network-1", report(&other));
     assert_eq!((late(&world), world.state.plan_floor()), (None, revision));
 }
@@ -407,4 +416,36 @@ fn a_node_gets_the_peers_that_changed_while_their_policy_was_away() {
     world.write(PODS, "n/web", pod("a", "web", "10.42.0.1"));
     world.send("a", &replica);
     assert_eq!(Vec::from_iter(names(&list::<Pod>(&replica))), ["n/new", "n/web"]);
+}
+
+#[test]
+fn a_namespace_that_is_behind_holds_up_no_other_on_any_server() {
+    let mut world = World::default();
+    let replica = world.join("a");
+    world.write(SERVICES, "n/web", service(80));
+    world.send("a", &replica);
+    for extra in [0, 1] {
+        let behind = (0..skep_netstream::BEHIND_NAMESPACES_MAX as u64 + extra).collect();
+        let partial = Some(Partial { revision: u64::MAX, behind });
+        world.state.ack(hash("a"), 1, FollowRequest { partial, ..ack(1) }, Instant::now());
+        let mut other = World { state: world.load(), revision: world.revision, ..World::default() };
+        other.write(LEASES, "kube-system/skep-network-1", world.state.plan_report(Instant::now()).to_lease(""));
+        for state in [&world.state, &other.state] {
+            assert_eq!([None, Some(0), Some(hash("n"))].map(|it| state.in_force_for(hash("a"), it)), [1, 1, 2 - extra]);
+        }
+    }
+}
+
+#[test]
+fn a_pod_with_host_ports_is_a_peer_before_it_has_an_address() {
+    let (mut world, mut client) = (World::default(), pod("b", "client", ""));
+    let replica = world.join("a");
+    world.write(PODS, "n/web", pod("a", "web", "10.42.0.1"));
+    world.write(POLICIES, "n/web", allow("web", "client"));
+    for (host_port, pods) in [(0, 1), (8_080, 2)] {
+        client["spec"]["containers"][0]["ports"][0]["hostPort"] = host_port.into();
+        world.write(PODS, "n/client", client.clone());
+        world.send("a", &replica);
+        assert_eq!(list::<Pod>(&replica).len(), pods);
+    }
 }

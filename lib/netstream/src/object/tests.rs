@@ -106,3 +106,31 @@ fn a_restored_node_has_the_same_routes() {
     assert!(nodes.upsert(&node).0);
     assert!(!nodes.upsert(&restored(&node)).0);
 }
+
+#[test]
+fn fields_that_admission_did_not_check_are_bounded() {
+    let long = "x".repeat(TEXT_LEN_MAX + 1);
+    let texts = [long.clone()].into_iter().chain((0..=LIST_LEN_MAX).map(|host| format!("fd00::{host}")));
+    let addresses: Vec<_> = texts.map(|text| json!({"type": INTERNAL_IP, "address": text})).collect();
+    let node: Node = from_value(json!({"metadata": {}, "status": {"addresses": addresses}})).unwrap();
+    let sent = restored(&node).status.unwrap().addresses.unwrap();
+    assert_eq!((sent.len(), sent[0].address.as_str()), (LIST_LEN_MAX, "fd00::0"));
+    let service = service(json!({"service.skep.io/x": long}), json!({"loadBalancerIP": long, "externalName": long}));
+    let slice =
+        slice("FQDN", json!([{"addresses": [long], "hostname": long, "hints": {"forZones": [{"name": long}]}}]));
+    for value in [service.value(), slice.value()] {
+        assert!(!String::from_utf8_lossy(&value.unwrap()).contains(&long));
+    }
+}
+
+#[test]
+fn a_restored_pod_has_its_host_ports_and_says_if_it_is_remote() {
+    for node in [NODE, "there"] {
+        let init = json!([{"name": "c", "ports": [{"name": "a", "containerPort": 80, "hostPort": 8_080}]}]);
+        let pod = json!({"metadata": {}, "spec": {"nodeName": node, "containers": [], "initContainers": init}});
+        let pod = restored(&from_value::<Pod>(pod).unwrap());
+        assert_eq!(pod.annotations().contains_key(ON_OTHER_NODE), node != NODE);
+        let expected = ContainerPort { container_port: 80, host_port: Some(8_080), ..ContainerPort::default() };
+        assert_eq!(pod.spec.unwrap().containers[0].ports, Some(vec![expected]));
+    }
+}
