@@ -68,9 +68,9 @@ impl Endpoints for PodEndpoints {
         if !attachment.pod_name.is_empty() {
             let known = self.is_known(&spec)?;
             let (namespace, name) = (&attachment.pod_namespace, &attachment.pod_name);
-            for address in &attachment.addresses {
-                self.policy_tables.attach(*address, namespace, name, known)?;
-            }
+            self.policy_tables.in_turn(namespace, |tables| {
+                attachment.addresses.iter().try_for_each(|address| tables.attach(*address, namespace, name, known))
+            })?;
         }
         self.datapath.attach_pod_link(attachment.host_ifindex)?;
         let mut desired = self.desired();
@@ -87,7 +87,9 @@ impl Endpoints for PodEndpoints {
                 desired.remove(address);
             }
         }
-        attachment.addresses.iter().try_for_each(|address| self.policy_tables.detach(*address))
+        self.policy_tables.in_turn(&attachment.pod_namespace, |tables| {
+            attachment.addresses.iter().try_for_each(|address| tables.detach(*address))
+        })
     }
 
     fn interface_removed(&self, attachment: &Attachment) -> Result<()> {

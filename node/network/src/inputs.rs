@@ -39,6 +39,16 @@ impl<I> Inputs<I> {
         }
     }
 
+    /// As [`Inputs::next`], but returns an empty batch if there is no event by `due`.
+    pub(crate) async fn next_until(
+        &mut self,
+        due: Option<std::time::Instant>,
+        stop: &CancellationToken,
+    ) -> Option<Vec<I>> {
+        let Some(due) = due else { return self.next(stop).await };
+        tokio::time::timeout_at(due.into(), self.next(stop)).await.unwrap_or_else(|_| Some(Vec::new()))
+    }
+
     /// A write failed. Until the retry is due, events are only recorded.
     pub(crate) fn retry_later(&mut self) {
         self.retry_at = Some(Instant::now().plus(RETRY_AFTER));
@@ -47,6 +57,17 @@ impl<I> Inputs<I> {
     /// Whether a retry is pending.
     pub(crate) fn is_waiting(&self) -> bool {
         self.retry_at.is_some()
+    }
+}
+
+/// Runs a loop on a thread of its own, where it may decode, compute and block without taking an
+/// async worker. The loop ends if this future is dropped, and its panic is this future's.
+pub(crate) async fn on_own_thread(run: impl Future<Output = ()> + Send + 'static) {
+    let (runtime, dropped) = (tokio::runtime::Handle::current(), CancellationToken::new());
+    let _guard = dropped.clone().drop_guard();
+    let ended = tokio::task::spawn_blocking(move || runtime.block_on(dropped.run_until_cancelled(run))).await;
+    if let Err(Ok(panic)) = ended.map_err(tokio::task::JoinError::try_into_panic) {
+        std::panic::resume_unwind(panic);
     }
 }
 

@@ -15,11 +15,12 @@
 //! service loop with a listener for each health check node port, the health checks of the proxy,
 //! the policy loop, the routing loop, the loop for announcements with its election, the loop for
 //! BGP with a task for each session and a thread for each BFD session, the garbage collection of
-//! flows, the loop for the DNS server, the socket's server, and the writer of Events.
+//! flows, the loop for the DNS server, the socket's server, and the writer of Events. The service
+//! loop and the policy loop each have a thread.
 //!
 //! Channels: each loop reads the replica of the network stream in [`Watches`]. Those for Services,
 //! policy and routing mark the revisions that they have written. Notices reach the writer of
-//! Events through a bounded queue. `watch` channels hold the latest value of everything else: the
+//! Events through a fair queue. `watch` channels hold the latest value of everything else: the
 //! pods' attachments, the node's addresses, and the addresses of load balancers, which go from the
 //! service loop to the announcements and on to BGP.
 

@@ -73,11 +73,18 @@ impl LoadBalancers {
         };
     }
 
-    /// Call this only once the kernel has the Services, because traffic arrives at once.
-    pub(crate) fn publish(&mut self) {
-        if std::mem::take(&mut self.is_changed) {
-            let served = self.services.iter().filter(|(name, one)| !one.is_local || self.served_here.contains(name));
-            self.addresses.send_replace(Some(served.flat_map(|(_, one)| one.addresses.clone()).collect()));
+    /// Call this only once the kernel has the Services, because traffic arrives at once. A Service
+    /// that `is_waiting` to be written gets no new address yet.
+    pub(crate) fn publish(&mut self, is_waiting: impl Fn(&ObjectName) -> bool) {
+        if !self.is_changed {
+            return;
         }
+        let before = self.addresses.borrow().clone().unwrap_or_default();
+        let served = self.services.iter().filter(|(name, one)| !one.is_local || self.served_here.contains(name));
+        let all = served.flat_map(|(name, one)| one.addresses.iter().map(move |address| (name, *address)));
+        let (now, later): (Vec<_>, Vec<_>) = all.partition(|(name, it)| before.contains(it) || !is_waiting(name));
+        self.is_changed = !later.is_empty();
+        let now = Some(now.into_iter().map(|(_, address)| address).collect());
+        self.addresses.send_if_modified(|held| std::mem::replace(held, now) != *held);
     }
 }

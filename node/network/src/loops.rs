@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use crate::announce::Announcer;
 use crate::directory::PodDirectory;
 use crate::encryption::Encryptor;
+use crate::inputs::on_own_thread;
 use crate::load_balancers::Addresses;
 use crate::node::NodeNetwork;
 use crate::quarantine::Quarantine;
@@ -131,7 +132,7 @@ impl Loops<'_> {
         tasks.spawn("services", move |stop| {
             let host_ports = host_ports::follow(attachments.clone(), addresses.clone());
             let inputs = writer.follow(services.items(), host_ports, services::zones(own.events()));
-            writer.clone().run(inputs, identity.clone(), stop)
+            on_own_thread(writer.clone().run(inputs, identity.clone(), stop))
         });
         Ok(())
     }
@@ -144,7 +145,7 @@ impl Loops<'_> {
         let policies = watches.replica.reader(&[Kind::Namespace, Kind::Pod, Kind::Policy, Kind::ClusterPolicy]);
         tasks.spawn("network-policy", move |stop| {
             let inputs = policy::follow(&quarantine, policies.items());
-            policy::run(inputs, Arc::clone(&tables), Arc::clone(&timing), quarantine.clone(), stop)
+            on_own_thread(policy::run(inputs, Arc::clone(&tables), Arc::clone(&timing), quarantine.clone(), stop))
         });
         Ok(())
     }

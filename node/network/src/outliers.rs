@@ -22,7 +22,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::services::ServiceTables;
+use crate::services::{ServiceTables, pause_after};
 
 /// The timeout of a probe, and the time after which other backends are probed for comparison.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -112,7 +112,9 @@ pub(crate) async fn run(tables: Arc<ServiceTables>, stop: CancellationToken) {
     let advance = async {
         loop {
             sleep(SLOW_START_INTERVAL).await;
+            let began = Instant::now();
             blocking(&tables, ServiceTables::advance_slow_starts).await;
+            sleep(pause_after(began.elapsed())).await;
         }
     };
     stop.run_until_cancelled(async { tokio::join!(detect, advance, correct(&tables)) }).await;

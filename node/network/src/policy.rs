@@ -54,7 +54,7 @@ fn without_rules(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
 }
 
 /// Writes until `stop`, or until a panic has discarded the model. Before the first update, it only
-/// writes pods that are new on this node: the policy in the kernel stays in force.
+/// writes pods that are new on this node: the policy in the kernel stays in force. Blocks.
 pub(crate) async fn run(
     mut inputs: Inputs<Input>,
     policy_tables: Arc<PolicyTables>,
@@ -67,35 +67,27 @@ pub(crate) async fn run(
         let arrived = Instant::now();
         let (batch, mut marks): (Vec<_>, Vec<_>) = batch.into_iter().map(|input| (input.events, input.mark)).unzip();
         unwritten = marks.pop().or(unwritten);
-        let (tables, is_waiting) = (Arc::clone(&policy_tables), inputs.is_waiting());
-        let (quarantine, own) = (quarantine.clone(), discarded.clone());
-        let written = tokio::task::spawn_blocking(move || {
-            tables.handle(batch.into_iter().flatten(), &quarantine, &own);
-            let written = if is_waiting { Ok(0) } else { tables.write() };
-            tables.take_problems().into_iter().for_each(|problem| quarantine.reporter.problem(problem));
-            written
-        });
-        let written = written.await;
-        if matches!(written, Ok(Ok(_))) && !is_waiting && !discarded.is_cancelled() {
+        let (turn, is_waiting) = (policy_tables.turns.acquire("").await, inputs.is_waiting());
+        policy_tables.handle(batch.into_iter().flatten().collect(), &quarantine, &discarded);
+        let written = if is_waiting { Ok(0) } else { policy_tables.write() };
+        policy_tables.take_problems().into_iter().for_each(|problem| quarantine.reporter.problem(problem));
+        drop(turn);
+        if written.is_ok() && !is_waiting && !discarded.is_cancelled() {
             unwritten.take().into_iter().for_each(Mark::done);
         }
         match written {
-            Ok(Ok(0)) => {}
-            Ok(Ok(operations)) => {
+            Ok(0) => {}
+            Ok(operations) => {
                 SYNC.get_or_create(&Labels::new()).observe(arrived.elapsed().as_secs_f64());
                 timing.observe(arrived.elapsed());
                 tracing::debug!(operations, us = arrived.elapsed().as_micros(), "policy written");
             }
-            Ok(Err(error)) => {
+            Err(error) => {
                 tracing::error!(
                     error = format!("{error:#}"),
                     "failed to write network policy; retrying with a full sync"
                 );
                 inputs.retry_later();
-            }
-            Err(error) => {
-                tracing::error!(%error, "the task that writes network policy failed");
-                return;
             }
         }
     }

@@ -30,6 +30,7 @@ use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 
 use self::node::NodeState;
+use crate::inputs::on_own_thread;
 use crate::links::{self, Links};
 use crate::node::detach;
 use crate::proxy_health::{self, ProxyHealth};
@@ -206,7 +207,7 @@ async fn follow(name: String, client: Client, writer: ServiceLoop, stop: Cancell
         let ours = || Config::default().labels(OURS);
         let items = select(watch(&client, ours()).map(Item::Service), watch(&client, ours()).map(Item::Slice));
         let inputs = writer.follow(items.boxed(), host_ports::none(), zones.boxed());
-        writer.run(inputs, identity, stop).await;
+        on_own_thread(writer.run(inputs, identity, stop)).await;
     };
     tokio::join!(watching, writing);
 }

@@ -3,7 +3,7 @@
 //! All nodes see the same Services, so only a few of them report those.
 
 use std::collections::{BTreeSet, HashSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
@@ -13,26 +13,35 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt as _;
 use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::runtime::watcher::Event;
+use skep_fair::FairQueue;
 use skep_informer::{EventType, Events, Recorder};
 use skep_netmodel::{Cause, ClusterNetworkPolicy, ObjectName, Problem};
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 /// The first Ready nodes by name report cluster-wide problems. One may be down and still be Ready.
 const REPORTERS: usize = 3;
 /// Maximum number of queued and of remembered notices. Further ones are only logged.
 const NOTICES: usize = 1_024;
+/// Maximum number of queued notices about one namespace.
+const NAMESPACE_NOTICES: usize = 64;
 /// Minimum interval between repeats of a notice.
 const QUIET: Duration = Duration::from_secs(600);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Logs problems, and passes them on without blocking.
 #[derive(Clone)]
-pub(crate) struct Reporter(mpsc::Sender<Notice>);
+pub(crate) struct Reporter(Weak<Queue>);
 
 /// The other end of a [`Reporter`].
 #[derive(Clone)]
-pub(crate) struct Notices(Arc<Mutex<mpsc::Receiver<Notice>>>);
+pub(crate) struct Notices(Arc<Queue>);
+
+#[derive(Default)]
+struct Queue {
+    notices: Mutex<FairQueue<Notice>>,
+    added: Notify,
+}
 
 /// A pending Event.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -56,8 +65,8 @@ struct Rank {
 impl Reporter {
     /// If the notices are dropped, problems are only logged.
     pub(crate) fn new() -> (Self, Notices) {
-        let (sender, receiver) = mpsc::channel(NOTICES);
-        (Self(sender), Notices(Arc::new(Mutex::new(receiver))))
+        let queue = Arc::default();
+        (Self(Arc::downgrade(&queue)), Notices(queue))
     }
 
     pub(crate) fn problem(&self, problem: Problem) {
@@ -80,7 +89,34 @@ impl Reporter {
     }
 
     pub(crate) fn send(&self, notice: Notice) {
-        let _full_or_closed = self.0.try_send(notice);
+        let Some(queue) = self.0.upgrade() else { return };
+        let (mut notices, namespace) = (queue.notices(), notice.object.namespace.clone());
+        if notices.len() < NOTICES && notices.len_of(&namespace) < NAMESPACE_NOTICES {
+            notices.push(&namespace, notice);
+            queue.added.notify_one();
+        }
+    }
+}
+
+impl Queue {
+    fn notices(&self) -> MutexGuard<'_, FairQueue<Notice>> {
+        self.notices.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn pop(&self) -> Option<Notice> {
+        let mut notices = self.notices();
+        let (turn, notice) = notices.pop()?;
+        notices.finish(turn, Duration::ZERO);
+        Some(notice)
+    }
+
+    async fn next(&self) -> Notice {
+        loop {
+            match self.pop() {
+                Some(notice) => return notice,
+                None => self.added.notified().await,
+            }
+        }
     }
 }
 
@@ -93,7 +129,6 @@ impl Notices {
         mut nodes: Events<Node>,
         stop: CancellationToken,
     ) {
-        let mut queue = self.0.lock().await;
         let (mut rank, mut sent, mut since) = (Rank::default(), HashSet::new(), Instant::now());
         loop {
             let notice = tokio::select! {
@@ -102,7 +137,7 @@ impl Notices {
                     rank.observe(&name, &event);
                     continue;
                 }
-                Some(notice) = queue.recv(), if rank.is_listed => notice,
+                notice = self.0.next(), if rank.is_listed => notice,
             };
             if sent.len() == NOTICES || since.elapsed() > QUIET {
                 (sent, since) = (HashSet::new(), Instant::now());
@@ -184,7 +219,7 @@ mod tests {
 
     impl Notices {
         pub(crate) fn take(&self) -> Option<Notice> {
-            self.0.try_lock().unwrap().try_recv().ok()
+            self.0.pop()
         }
     }
 
@@ -204,5 +239,16 @@ mod tests {
         assert!(reports_after(Event::Apply(node("a", "Unknown"))));
         assert!(!reports_after(Event::Apply(node("a", "True"))));
         assert!(reports_after(Event::Delete(node("b", "True"))));
+    }
+
+    #[test]
+    fn one_namespace_cannot_fill_the_queue() {
+        let (reporter, notices) = Reporter::new();
+        for namespace in std::iter::repeat_n("busy", NOTICES).chain(["other"]) {
+            let (object, cause) = (ObjectName::new(namespace, "web"), Cause::Limit(String::new()));
+            reporter.problem(Problem { kind: "Service", object, field: String::new(), cause });
+        }
+        let queued: Vec<_> = std::iter::from_fn(|| notices.take()).collect();
+        assert_eq!((queued.len(), queued[1].object.namespace.as_str()), (NAMESPACE_NOTICES + 1, "other"));
     }
 }

@@ -1,11 +1,12 @@
 //! Writes the kernel's service tables, from Services and EndpointSlices.
 
+mod backlog;
 mod tables;
 mod tracker;
 
 use std::future::ready;
 use std::sync::{Arc, LazyLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use futures::StreamExt as _;
@@ -15,13 +16,14 @@ use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
 use skep_informer::Events;
 use skep_netmodel::NodeIdentity;
-use skep_netstream::{Item, Mark};
+use skep_netstream::Item;
 use skep_observe::Timing;
 use skep_supervisor::Tasks;
 use skep_telemetry::{Buckets, Component, Histogram};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::backlog::pause_after;
 pub(crate) use self::tables::ServiceTables;
 pub(crate) use self::tracker::Input;
 use self::tracker::{ServiceTracker, TableUpdate};
@@ -32,6 +34,9 @@ use crate::quarantine::Quarantine;
 use crate::service_health::HealthPorts;
 use crate::stale::PodNamespaces;
 use crate::{outliers, stale};
+
+/// How long Services are written before new events are read.
+const ROUND: Duration = Duration::from_millis(5);
 
 static PROGRAMMING: LazyLock<Histogram> = LazyLock::new(|| {
     let help = "Latency from an endpoint change to programming the kernel";
@@ -93,12 +98,12 @@ impl ServiceLoop {
     }
 
     /// Writes until `stop`. Nothing is written before all lists are complete, so that the tables of
-    /// an earlier run stay in use. The first write is a full one.
+    /// an earlier run stay in use. The first write is a full one. Blocks.
     pub(crate) async fn run(self, mut inputs: Inputs<Input>, identity: NodeIdentity, stop: CancellationToken) {
         let Self { tables, timing, health, balancers, quarantine } = self;
         let (mut tracker, mut balancers) = (ServiceTracker::new(identity), LoadBalancers::new(balancers));
-        let mut ports = HealthPorts::default();
-        while let Some(batch) = inputs.next(&stop).await {
+        let (mut ports, mut due) = (HealthPorts::default(), None);
+        while let Some(batch) = inputs.next_until(due.take(), &stop).await {
             let arrived = Instant::now();
             tracker.handle_all(batch, |input| match input {
                 Input::Service(event) => {
@@ -109,15 +114,15 @@ impl ServiceLoop {
                 Input::Slice(event) => (None, quarantine.suspect_of(event)),
                 _ => (None, None),
             });
-            tracker.problems().into_iter().for_each(|problem| quarantine.reporter.problem(problem));
             if !inputs.is_waiting()
-                && let Err(error) = write(&mut tracker, &tables, &timing, arrived).await
+                && let Err(error) = write_round(&mut tracker, &tables, &timing, arrived).map(|next| due = next)
             {
                 tracing::error!(error = format!("{error:#}"), "failed to write services; retrying with a full sync");
                 tracker.resync();
                 inputs.retry_later();
                 health.sync_failed();
             }
+            tracker.problems().into_iter().for_each(|problem| quarantine.reporter.problem(problem));
             // Load balancers must not be sent here before the tables hold the endpoints.
             if !inputs.is_waiting() {
                 for (service, check) in tracker.health() {
@@ -125,28 +130,48 @@ impl ServiceLoop {
                     balancers.set_health(&service, check);
                 }
                 if tracker.is_complete() {
-                    balancers.publish();
+                    balancers.publish(|service| tracker.is_waiting(service));
                     health.synced();
-                    tracker.take_mark().into_iter().for_each(Mark::done);
+                    tracker.backlog.mark();
                 }
             }
         }
     }
 }
 
-async fn write(
+/// Writes the Services whose turn it is. Returns when to continue, unless an event comes first.
+fn write_round(
     tracker: &mut ServiceTracker,
-    tables: &Arc<ServiceTables>,
+    tables: &ServiceTables,
     timing: &Timing,
     arrived: Instant,
-) -> Result<()> {
-    let Some(update) = tracker.next_update() else { return Ok(()) };
-    let (tables, full) = (Arc::clone(tables), matches!(update, TableUpdate::Full { .. }));
+) -> Result<Option<Instant>> {
+    write(tracker, tables, timing, arrived)?;
+    let round = Instant::now();
+    while let Some((turn, service)) = tracker.backlog.pop(Instant::now()) {
+        let began = Instant::now();
+        let (entries, written) = (tracker.compute(&service), write(tracker, tables, timing, arrived));
+        tracker.backlog.finish(turn, entries, began.elapsed(), Instant::now());
+        written?;
+        if round.elapsed() >= ROUND {
+            return Ok(Some(round));
+        }
+    }
+    Ok(tracker.backlog.resumes_at())
+}
+
+fn write(tracker: &mut ServiceTracker, tables: &ServiceTables, timing: &Timing, arrived: Instant) -> Result<()> {
+    let Some(update) = tracker.next_update() else {
+        // Changes without an effect are not measured.
+        tracker.programming_delays();
+        return Ok(());
+    };
+    let full = matches!(update, TableUpdate::Full { .. });
     let count = match &update {
         TableUpdate::Full { specs, .. } => specs.len(),
         TableUpdate::Changes { changes, .. } => changes.len(),
     };
-    let operations = tokio::task::spawn_blocking(move || tables.apply(&update)).await??;
+    let operations = tables.apply(&update)?;
     SYNC.observe(arrived.elapsed().as_secs_f64());
     for delay in tracker.programming_delays() {
         PROGRAMMING.observe(delay.as_secs_f64());

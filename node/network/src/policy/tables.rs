@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt as _;
 use skep_bpf::Datapath;
+use skep_fair::{FairPool, PoolLimits};
 use skep_netmodel::{ClusterNetworkPolicy, Direction, ObjectName, PolicyDelta, PolicyModel, Problem};
 use skep_netstream::Item;
 use skep_observe::{Difference, Inspector, Verify};
@@ -22,6 +23,9 @@ use crate::quarantine::Quarantine;
 pub(crate) struct PolicyTables {
     datapath: Arc<Datapath>,
     state: Mutex<State>,
+    /// Orders the changes of `state`: those of the watches, and those for each namespace's pods. A
+    /// mutex alone would let a busy loop take it again and again.
+    pub(super) turns: FairPool,
     /// For the pods that the model does not have.
     directory: OnceLock<PodDirectory>,
 }
@@ -36,12 +40,16 @@ struct State {
     /// Cancelled when this state is replaced after a panic.
     discarded: CancellationToken,
     problems: Vec<Problem>,
+    lists: Lists,
+    /// Whether the kernel matches the model, except for pending changes.
+    synced: bool,
+}
+
+struct Lists {
     pods: Listing<Arc<Pod>>,
     namespaces: Listing<Arc<Namespace>>,
     policies: Listing<Arc<NetworkPolicy>>,
     cluster_policies: Listing<Arc<ClusterNetworkPolicy>>,
-    /// Whether the kernel matches the model, except for pending changes.
-    synced: bool,
 }
 
 impl PolicyTables {
@@ -53,11 +61,18 @@ impl PolicyTables {
     pub(crate) fn open(datapath: Arc<Datapath>, server: Option<Pod>, failsafe: Vec<u16>) -> Result<Self> {
         let former = datapath.inspect().policy_ids().context("read the policy tables")?;
         let state = State::new(former, server.map(Arc::new), failsafe, BTreeMap::new());
-        Ok(Self { datapath, state: Mutex::new(state), directory: OnceLock::new() })
+        let turns = FairPool::new(PoolLimits { permits: 1, tenant_permits: 1, tenant_waiters: usize::MAX });
+        Ok(Self { datapath, state: Mutex::new(state), turns, directory: OnceLock::new() })
     }
 
     pub(crate) fn set_directory(&self, directory: PodDirectory) {
         self.directory.get_or_init(|| directory);
+    }
+
+    /// Blocks until it is a namespace's turn, and changes its pods in it.
+    pub(crate) fn in_turn<T>(&self, namespace: &str, change: impl FnOnce(&Self) -> T) -> T {
+        let _turn = futures::executor::block_on(tokio::task::unconstrained(self.turns.acquire(namespace)));
+        change(self)
     }
 
     /// Adds a pod on this node. When this returns, the pod is isolated if a policy selects it or
@@ -102,16 +117,14 @@ impl PolicyTables {
     }
 
     /// Updates the model, unless the events are for one that is `discarded`.
-    pub(crate) fn handle(
-        &self,
-        events: impl Iterator<Item = Item>,
-        quarantine: &Quarantine,
-        discarded: &CancellationToken,
-    ) {
+    pub(crate) fn handle(&self, events: Vec<Item>, quarantine: &Quarantine, discarded: &CancellationToken) {
         let mut state = self.state();
-        if !discarded.is_cancelled() {
-            events.for_each(|event| state.handle(event, quarantine));
-        }
+        let State { model, lists, server, .. } = &mut *state;
+        let is_single = events.len() == 1;
+        let events = events.into_iter().take_while(|_| !discarded.is_cancelled());
+        let handle = |model: &mut _| events.for_each(|event| lists.handle(event, model, server.as_ref(), quarantine));
+        // A single object is compiled while it is the suspect for a panic.
+        if is_single { handle(model) } else { model.batch(handle) }
     }
 
     /// The problems that were found since the last call.
@@ -152,10 +165,7 @@ impl State {
             attached,
             discarded,
             problems,
-            pods,
-            namespaces,
-            policies,
-            cluster_policies,
+            lists: Lists { pods, namespaces, policies, cluster_policies },
             synced: false,
         }
     }
@@ -177,14 +187,36 @@ impl State {
         delta
     }
 
-    fn handle(&mut self, event: Item, quarantine: &Quarantine) {
-        let model = &mut self.model;
+    fn write(&mut self, datapath: &Datapath) -> Result<usize> {
+        if !self.lists.is_complete() {
+            return Ok(0);
+        }
+        if !self.synced {
+            self.model.set_complete();
+        }
+        let delta = self.take_delta();
+        if self.synced && delta.is_empty() {
+            return Ok(0);
+        }
+        let synced = std::mem::replace(&mut self.synced, false);
+        let applied = if synced {
+            datapath.apply_policy(&delta, self.model.state())?
+        } else {
+            datapath.sync_policy(self.model.state())?
+        };
+        self.synced = true;
+        Ok(applied.ops)
+    }
+}
+
+impl Lists {
+    fn handle(&mut self, event: Item, model: &mut PolicyModel, server: Option<&Arc<Pod>>, quarantine: &Quarantine) {
         match event {
             Item::Pod(event) => match self.pods.update(event) {
                 Some(Update::Apply(pod)) => model.upsert_pod(&quarantine.suspect(pod)),
                 Some(Update::Delete(pod)) => model.remove_pod(&pod.namespace().unwrap_or_default(), &pod.name_any()),
                 Some(Update::Replace(all)) => {
-                    model.replace_pods(all.into_iter().chain(self.server.clone()).map(|pod| quarantine.suspect(pod)));
+                    model.replace_pods(all.into_iter().chain(server.cloned()).map(|pod| quarantine.suspect(pod)));
                 }
                 None => {}
             },
@@ -223,27 +255,6 @@ impl State {
             && self.namespaces.is_complete()
             && self.policies.is_complete()
             && self.cluster_policies.is_complete()
-    }
-
-    fn write(&mut self, datapath: &Datapath) -> Result<usize> {
-        if !self.is_complete() {
-            return Ok(0);
-        }
-        if !self.synced {
-            self.model.set_complete();
-        }
-        let delta = self.take_delta();
-        if self.synced && delta.is_empty() {
-            return Ok(0);
-        }
-        let synced = std::mem::replace(&mut self.synced, false);
-        let applied = if synced {
-            datapath.apply_policy(&delta, self.model.state())?
-        } else {
-            datapath.sync_policy(self.model.state())?
-        };
-        self.synced = true;
-        Ok(applied.ops)
     }
 }
 

@@ -17,6 +17,8 @@ use crate::stale::PodNamespaces;
 /// A count of open connections is reused for this many times its duration, which bounds the CPU
 /// time of those who ask.
 const COUNT_REUSE: u32 = 20;
+/// The time after which a round of slow starts leaves a namespace's other ports to the next round.
+const SLOW_START_TURN: Duration = Duration::from_millis(50);
 
 /// The kernel's service tables.
 pub(crate) struct ServiceTables {
@@ -165,9 +167,16 @@ impl ServiceTables {
         );
     }
 
-    /// Raises the weights of the backends in slow start.
+    /// Raises the weights of the backends in slow start. The lock is held for one port at a time.
     pub(crate) fn advance_slow_starts(&self) {
-        self.adjust(|desired, now| desired.adjusted(|adjustments| adjustments.is_due(now)), |_, _| {});
+        let now = self.created.elapsed();
+        let due: Vec<_> = self.desired().iter().flat_map(|all| all.adjusted(|it| it.is_due(now))).collect();
+        for namespace in due.chunk_by(|a, b| a.name.service.namespace == b.name.service.namespace) {
+            let began = Instant::now();
+            for spec in namespace.iter().take_while(|_| began.elapsed() < SLOW_START_TURN) {
+                self.adjust(|desired, _| Vec::from_iter(desired.specs.get(&spec.name).cloned()), |_, _| {});
+            }
+        }
     }
 
     /// Ends all ejections and slow starts.

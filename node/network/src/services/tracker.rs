@@ -15,10 +15,12 @@ use skep_netmodel::{
 };
 use skep_netstream::Mark;
 
+use super::backlog::Backlog;
 use crate::inputs::Listing;
 
 /// The annotation that says when the change behind this version of an EndpointSlice happened.
 const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
+const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// An event of one of the watches, all pods with host ports, all node addresses, or the zone.
 pub(crate) enum Input {
@@ -67,11 +69,12 @@ pub(crate) struct ServiceTracker {
     health: Vec<(ObjectName, Option<HealthCheck>)>,
     /// For each EndpointSlice, the time of its last change.
     triggers: HashMap<ObjectName, Timestamp>,
-    /// The same for the changes that are not written yet.
+    /// For each Service, the time of its oldest change that is not written yet.
     unwritten: HashMap<ObjectName, Timestamp>,
+    /// The same for the Services that have had their turn.
+    computed: Vec<Timestamp>,
     started: Timestamp,
-    /// The end of the last update, until it is written.
-    mark: Option<Mark>,
+    pub(super) backlog: Backlog,
 }
 
 impl ServiceTracker {
@@ -89,23 +92,39 @@ impl ServiceTracker {
             triggers: HashMap::new(),
             unwritten: HashMap::new(),
             started: Timestamp::now(),
-            mark: None,
+            computed: Vec::new(),
+            backlog: Backlog::new(),
         }
     }
 
-    /// Handles a batch, and computes each Service only for its last event. The result of `guard` is
-    /// held while an input is handled.
+    /// Handles a batch. Its Services go to the backlog. Before a full write, each is computed for
+    /// its last event instead. The result of `guard` is held while an input is handled.
     pub(crate) fn handle_all<G>(&mut self, batch: Vec<Input>, mut guard: impl FnMut(&Input) -> G) {
         let mut later = HashSet::new();
         let has_later = |input| service_of(input).is_some_and(|service| !later.insert(service));
         let has_later: Vec<bool> = batch.iter().rev().map(has_later).collect();
         for (input, has_later) in batch.into_iter().zip(has_later.into_iter().rev()) {
             let _guard = guard(&input);
-            self.model.defer(has_later);
+            self.model.defer(has_later || self.synced);
             self.handle(input);
         }
-        let outcome = self.model.flush();
+        if !self.synced {
+            let outcome = self.model.flush();
+            self.record(outcome);
+        }
+    }
+
+    /// Computes a Service of the backlog for the next update. Returns the number of entries.
+    pub(crate) fn compute(&mut self, service: &ObjectName) -> u64 {
+        self.computed.extend(self.unwritten.remove(service));
+        let outcome @ Outcome { entries, .. } = self.model.flush_service(service);
         self.record(outcome);
+        entries
+    }
+
+    /// Whether a change of a Service waits for its turn.
+    pub(crate) fn is_waiting(&self, service: &ObjectName) -> bool {
+        self.model.is_deferred(service)
     }
 
     fn handle(&mut self, input: Input) {
@@ -118,7 +137,7 @@ impl ServiceTracker {
             }
             Input::NodeAddresses(addresses) => self.model.replace_node_addresses(addresses),
             Input::Zone(zone) => self.model.replace_zone(zone),
-            Input::End(mark) => return self.mark = Some(mark),
+            Input::End(mark) => return self.backlog.end(mark),
         };
         self.record(outcome);
     }
@@ -128,6 +147,7 @@ impl ServiceTracker {
         if self.synced {
             self.pending.extend(outcome.changes.into_iter().map(|change| (change.name().clone(), change)));
             self.pending_local.extend(outcome.local);
+            outcome.deferred.into_iter().for_each(|service| self.backlog.push(service));
         }
         self.problems.extend(outcome.problems);
         self.health.extend(outcome.health);
@@ -161,7 +181,6 @@ impl ServiceTracker {
             Event::Delete(slice) => {
                 let name = name_of(&*slice);
                 self.triggers.remove(&name);
-                self.unwritten.remove(&name);
                 self.model.remove_slice(&name.namespace, &name.name)
             }
             Event::Init => {
@@ -185,8 +204,10 @@ impl ServiceTracker {
         if time < self.started {
             return;
         }
-        if self.triggers.insert(name_of(slice), time) != Some(time) {
-            self.unwritten.insert(name_of(slice), time);
+        if self.triggers.insert(name_of(slice), time) != Some(time)
+            && let Some(service) = slice.labels().get(SERVICE_NAME)
+        {
+            self.unwritten.entry(ObjectName::new(slice.namespace().unwrap_or_default(), service)).or_insert(time);
         }
     }
 
@@ -210,11 +231,6 @@ impl ServiceTracker {
         self.synced = false;
     }
 
-    /// The end of the last update that was handled.
-    pub(crate) fn take_mark(&mut self) -> Option<Mark> {
-        self.mark.take()
-    }
-
     /// The invalid fields that were found since the last call.
     pub(crate) fn problems(&mut self) -> Vec<Problem> {
         std::mem::take(&mut self.problems)
@@ -233,7 +249,10 @@ impl ServiceTracker {
     /// The last update is in the kernel. Returns how long each change behind it took.
     pub(crate) fn programming_delays(&mut self) -> Vec<Duration> {
         let now = Timestamp::now();
-        let times = std::mem::take(&mut self.unwritten).into_values();
+        if self.backlog.is_empty() {
+            self.computed.extend(std::mem::take(&mut self.unwritten).into_values());
+        }
+        let times = self.computed.drain(..);
         times.filter_map(|time| Duration::try_from(now.duration_since(time)).ok()).collect()
     }
 }
@@ -245,7 +264,7 @@ fn service_of(input: &Input) -> Option<(&String, &String)> {
             service.metadata.namespace.as_ref().zip(service.metadata.name.as_ref())
         }
         Input::Slice(Event::Apply(slice) | Event::InitApply(slice) | Event::Delete(slice)) => {
-            slice.metadata.namespace.as_ref().zip(slice.labels().get("kubernetes.io/service-name"))
+            slice.metadata.namespace.as_ref().zip(slice.labels().get(SERVICE_NAME))
         }
         _ => None,
     }
@@ -352,5 +371,21 @@ mod tests {
         tracker.handle(Input::Service(Event::InitDone));
         let Some(TableUpdate::Changes { changes, .. }) = tracker.next_update() else { panic!("a removal is a change") };
         assert!(matches!(changes.as_slice(), [Change::Remove(_)]));
+    }
+
+    #[test]
+    fn a_changed_service_is_computed_once_in_its_turn() {
+        let (mut tracker, now) = (ServiceTracker::new(NodeIdentity::default()), std::time::Instant::now());
+        listed(&mut tracker);
+        tracker.handle(Input::Slice(Event::InitDone));
+        tracker.next_update().unwrap();
+        for address in ["10.42.0.5", "10.42.0.6"] {
+            tracker.handle_all(vec![Input::Slice(Event::Apply(slice("web", address, "")))], |_| ());
+        }
+        assert!(tracker.next_update().is_none());
+        let (_turn, service) = tracker.backlog.pop(now).unwrap();
+        assert!(tracker.compute(&service) > 0 && tracker.backlog.is_empty());
+        let Some(TableUpdate::Changes { changes, .. }) = tracker.next_update() else { panic!("a change is a change") };
+        assert!(changes[0].to_string().ends_with("[10.42.0.6:8080]"));
     }
 }
