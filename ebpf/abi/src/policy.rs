@@ -42,8 +42,6 @@ pub const TIER_NETWORK_POLICY: u8 = 2;
 /// [`PolicyRule::tier`]: ClusterNetworkPolicies of the tier Admin.
 pub const TIER_ADMIN: u8 = 3;
 
-/// [`BlockKey::owner`]: an `ipBlock` of NetworkPolicies.
-pub const BLOCK_OF_NAMESPACES: u32 = 0;
 /// [`BlockKey::owner`]: a network of ClusterNetworkPolicies. Tenants' blocks do not divide these.
 pub const BLOCK_OF_CLUSTER: u32 = 1;
 /// Prefix length of a [`BlockKey`] for all addresses. A block has up to 128 bits more.
@@ -191,7 +189,7 @@ pub struct Peer {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockKey {
-    /// [`BLOCK_OF_NAMESPACES`] or [`BLOCK_OF_CLUSTER`].
+    /// The id of the namespace whose NetworkPolicies have the block, or [`BLOCK_OF_CLUSTER`].
     pub owner: u32,
     /// The address.
     pub addr: Ip,

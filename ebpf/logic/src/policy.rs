@@ -1,9 +1,9 @@
 //! Network policy: whether the policy tables allow a connection.
 
 use skep_abi::{
-    ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCK_OF_NAMESPACES, BlockPrefix, EP_EGRESS,
-    EP_INGRESS, Ip, PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS, Peer,
-    PolicyPrefix, PolicyRow, PolicyRule, RESOLVED_PATTERNS_MAX, SUBJECT_NODE, Tuple, ZONE_NODE,
+    ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BlockPrefix, EP_EGRESS, EP_INGRESS, Ip, PEER_ANY_POD,
+    PEER_ANYONE, POLICY_AUDIT, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyPrefix, PolicyRow, PolicyRule,
+    RESOLVED_PATTERNS_MAX, SUBJECT_NODE, Tuple, ZONE_NODE,
 };
 
 /// Evaluations of a flow that a commit may interrupt before its packet is dropped.
@@ -171,7 +171,7 @@ pub fn allows<T: Policies>(tables: &T, search: &mut Search, own: &Ip, other: &Ip
     }
     tables.add_row(search, PEER_ANYONE);
     (search.block.bits, search.block.key.addr) = (BLOCK_BITS_OWNER + 128, *other);
-    add_block(tables, search, BLOCK_OF_NAMESPACES);
+    add_block(tables, search, search.block.key.owner);
     if search.is_node || search.row.key.direction & POLICY_EGRESS != 0 {
         add_block(tables, search, BLOCK_OF_CLUSTER);
         tables.find_domains(search, other);

@@ -8,10 +8,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use skep_abi::{
-    ACTION_DENY, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCK_OF_NAMESPACES, Be16, BlockKey, BlockPrefix, EP_EGRESS,
-    EP_INGRESS, Endpoint, Ip, Metric, NAME_POLICY, NODE_OWN, Name, NameKey, PEER_ANY_POD, PEER_ANYONE,
-    PEER_OTHER_NODES, PEER_UNKNOWN_POD, POLICY_AUDIT, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS, PolicyEpoch,
-    PolicyKey, PolicyPrefix, PolicyRow, PolicyRule, REMOTE_NODE, REMOTE_PODS, SUBJECT_NODE,
+    ACTION_DENY, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, Be16, BlockKey, BlockPrefix, EP_EGRESS, EP_INGRESS, Endpoint, Ip,
+    Metric, NAME_POLICY, NODE_OWN, Name, NameKey, PEER_ANY_POD, PEER_ANYONE, PEER_OTHER_NODES, PEER_UNKNOWN_POD,
+    POLICY_AUDIT, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS, PolicyEpoch, PolicyKey, PolicyPrefix, PolicyRow,
+    PolicyRule, REMOTE_NODE, REMOTE_PODS, SUBJECT_NODE,
 };
 use skep_netmodel::{PolicyDelta, PolicyState, ServiceSpec};
 use skep_tables::{
@@ -162,12 +162,13 @@ impl Inspector {
     ) -> Result<Vec<(PolicyPrefix, PolicyRow)>, Error> {
         let (maps, version, port) = (&self.maps, self.maps.version()?, Be16::new(to.port()));
         let [own, addr] = if direction & POLICY_EGRESS == 0 { [to.ip(), from] } else { [from, to.ip()] }.map(Ip::from);
-        let subject = if is_node { SUBJECT_NODE } else { maps.identities.get_at(&own, version)?.identity };
+        let pod = maps.identities.get_at(&own, version)?;
+        let (subject, namespace) = if is_node { (SUBJECT_NODE, 0) } else { (pod.identity, pod.namespace) };
         let block = |owner| {
             maps.blocks.get_at(&BlockPrefix { bits: BLOCK_BITS_OWNER + 128, key: BlockKey { owner, addr } }, version)
         };
         let peer = maps.identities.get_at(&addr, version)?;
-        let mut peers = BTreeSet::from([PEER_ANYONE, peer.namespace, peer.identity, block(BLOCK_OF_NAMESPACES)?]);
+        let mut peers = BTreeSet::from([PEER_ANYONE, peer.namespace, peer.identity, block(namespace)?]);
         peers.insert(match maps.remote_flags(addr)? & (REMOTE_PODS | REMOTE_NODE) {
             _ if peer.identity != 0 => PEER_ANY_POD,
             REMOTE_PODS => PEER_UNKNOWN_POD,
