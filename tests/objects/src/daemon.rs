@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use http::Method;
 use serde::Serialize;
 use skep_testkit::cluster::{Cluster, log_path, log_tail};
@@ -18,7 +18,7 @@ pub const MEMORY_BASE_MIB: u64 = 1024;
 /// See [`MEMORY_BASE_MIB`].
 pub const MEMORY_PER_STORED_BYTE: u64 = 4;
 /// The daemon is killed at this size, whatever the store holds.
-const MEMORY_LIMIT_MIB: u64 = 6 << 10;
+pub(crate) const MEMORY_LIMIT_MIB: u64 = 6 << 10;
 /// Log lines that show a bug.
 const BUGS: [&str; 2] = ["panicked", "task ended unexpectedly"];
 
@@ -50,10 +50,7 @@ pub(crate) async fn watch(cluster: &Cluster, name: &str, admin: &Api, stop: &Can
             let allowed_mib = (MEMORY_BASE_MIB + MEMORY_PER_STORED_BYTE * memory.stored_mib).min(MEMORY_LIMIT_MIB);
             ensure!(now_mib <= allowed_mib, "the daemon uses more than {allowed_mib} MiB: {memory:?}");
             for line in (&mut log).split(b'\n') {
-                let line = String::from_utf8_lossy(&line?).into_owned();
-                if BUGS.iter().any(|bug| line.contains(bug)) {
-                    bail!("the daemon logged: {line:.1000}");
-                }
+                check_line(&String::from_utf8_lossy(&line?))?;
             }
             if is_last {
                 return Ok(memory);
@@ -64,6 +61,12 @@ pub(crate) async fn watch(cluster: &Cluster, name: &str, admin: &Api, stop: &Can
         memory = process => memory,
         never = store => never,
     }
+}
+
+/// Fails if a line of the daemon's log shows a bug.
+pub(crate) fn check_line(line: &str) -> Result<()> {
+    ensure!(!BUGS.iter().any(|bug| line.contains(bug)), "the daemon logged: {line:.1000}");
+    Ok(())
 }
 
 async fn stored_bytes(admin: &Api) -> Option<u64> {

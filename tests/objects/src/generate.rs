@@ -8,10 +8,10 @@ use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Map, Value, json};
 
 use crate::schema::{Kind, Schemas};
-use crate::words;
+use crate::{grammar, words};
 
 /// Size limit for an object's grown lists and strings: a little less than the API accepts.
-const GROWN_BYTES_MAX: usize = 1 << 20;
+pub(crate) const GROWN_BYTES_MAX: usize = 1 << 20;
 /// Below this depth, generated objects have only their required fields.
 const OPTIONAL_DEPTH_MAX: usize = 4;
 /// The fields of `metadata` that users set.
@@ -61,6 +61,16 @@ impl<'a> Generator<'a> {
                 _ => items.push(self.value(&resolved["items"], field, 0)),
             },
             _ => *value = self.value(schema, field, 0),
+        }
+    }
+
+    /// Replaces a string of a known syntax, or sets annotations that Skep reads.
+    pub(crate) fn mutate_text(&mut self, kind: &Kind, object: &mut Value) {
+        let strings = grammar::strings(object);
+        let chosen = strings.choose(&mut self.random).filter(|_| self.random.random_bool(0.5));
+        match chosen.and_then(|(pointer, syntax)| Some((object.pointer_mut(pointer)?, syntax))) {
+            Some((value, syntax)) => *value = grammar::generate(syntax, &mut self.random).into(),
+            None => grammar::annotate(&kind.name, object, &mut self.random),
         }
     }
 
@@ -163,6 +173,18 @@ impl<'a> Generator<'a> {
     }
 }
 
+/// Replaces `$NAMESPACE` and `$NAME` in all strings.
+pub(crate) fn fill_in(value: &mut Value, namespace: &str, name: &str) {
+    match value {
+        Value::String(text) if text.contains("$NAME") => {
+            *text = text.replace("$NAMESPACE", namespace).replace("$NAME", name);
+        }
+        Value::Array(items) => items.iter_mut().for_each(|item| fill_in(item, namespace, name)),
+        Value::Object(fields) => fields.values_mut().for_each(|value| fill_in(value, namespace, name)),
+        _ => {}
+    }
+}
+
 /// Whether to change `key` in an object of type `name`, which is the value of `field`.
 fn is_settable(name: &str, field: &str, key: &str) -> bool {
     match (name, field) {
@@ -173,7 +195,7 @@ fn is_settable(name: &str, field: &str, key: &str) -> bool {
 }
 
 /// Collects the JSON pointers of the lists and maps, and of the strings.
-fn find_growing(value: &Value, pointer: &str, lists: &mut Vec<String>, strings: &mut Vec<String>) {
+pub(crate) fn find_growing(value: &Value, pointer: &str, lists: &mut Vec<String>, strings: &mut Vec<String>) {
     match value {
         Value::Array(items) => {
             lists.push(pointer.to_owned());
@@ -193,8 +215,10 @@ fn find_growing(value: &Value, pointer: &str, lists: &mut Vec<String>, strings: 
 }
 
 /// A copy whose ports, addresses and numbers after an `n` are higher by `by`.
-fn shifted(value: &Value, field: &str, by: usize) -> Value {
+pub(crate) fn shifted(value: &Value, field: &str, by: usize) -> Value {
     match value {
+        // The fixture has only one port.
+        _ if field.starts_with("backendRef") => value.clone(),
         Value::Number(port) if field.to_ascii_lowercase().ends_with("port") => {
             (port.as_u64().unwrap_or(0).saturating_add(by as u64) % 65_535).max(1).into()
         }
@@ -205,14 +229,15 @@ fn shifted(value: &Value, field: &str, by: usize) -> Value {
     }
 }
 
-fn shifted_text(text: &str, by: usize) -> String {
+pub(crate) fn shifted_text(text: &str, by: usize) -> String {
     let (address, length) = text.split_at(text.find('/').unwrap_or(text.len()));
-    if let Ok(address) = address.parse::<Ipv4Addr>() {
+    // A wider range stays, so that its exceptions remain inside it.
+    if let (Ok(address), "" | "/32") = (address.parse::<Ipv4Addr>(), length) {
         // The address stays in its /16, away from the cluster's own addresses.
         let bits = address.to_bits();
         return format!("{}{length}", Ipv4Addr::from_bits(bits & !0xffff | bits.wrapping_add(by as u32) & 0xffff));
     }
-    if let Ok(address) = address.parse::<Ipv6Addr>() {
+    if let (Ok(address), "" | "/128") = (address.parse::<Ipv6Addr>(), length) {
         return format!("{}{length}", Ipv6Addr::from_bits(address.to_bits().wrapping_add(by as u128)));
     }
     let shift = |part: &str| {

@@ -1,22 +1,26 @@
 //! The object fuzzer: a tenant sends generated objects to a real server and node.
 //!
-//! [`run`] is the entry. Objects start from `seeds.yaml`, and are changed according to the server's
-//! OpenAPI schemas, with boundary values and long lists. Accepted objects become the start of later
-//! ones, so most are valid. A run has rounds; each ends with the deletion of its namespaces.
+//! [`run`] is the entry. Objects start from `seeds.yaml` and `examples.yaml`, and are changed
+//! according to the server's OpenAPI schemas and `grammar.yaml`, with boundary values and long
+//! lists. Accepted objects become the start of later ones, so most are valid. A run has rounds;
+//! each ends with the deletion of its namespaces.
 //!
 //! A run fails if the daemon exits, panics, returns a server error or exceeds its memory; if the
 //! pods, logs or Service of another namespace stop working; or if something cannot be deleted. The
 //! seed fixes the generators, but not how their requests interleave.
 //!
-//! [`compare`] sends objects of the same generator to Skep and to kube-apiserver.
+//! [`compare`] sends objects of the same generator to Skep and to kube-apiserver. [`cost`]
+//! searches for the objects that cost the most CPU time.
 
 #![forbid(unsafe_code)]
 
 mod api;
 pub mod compare;
+pub mod cost;
 mod daemon;
 mod flood;
 mod generate;
+mod grammar;
 mod namespace;
 mod neighbor;
 mod schema;

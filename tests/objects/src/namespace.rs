@@ -13,7 +13,7 @@ use crate::schema::Schemas;
 pub(crate) const TENANT: &str = "tenant";
 const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 /// The quota of a namespace whose pods run. Without one, any tenant can fill a node.
-const RUNNING_PODS_MAX: usize = 8;
+pub(crate) const RUNNING_PODS_MAX: usize = 8;
 
 pub(crate) struct Namespace {
     pub(crate) name: String,
@@ -40,14 +40,26 @@ impl Namespace {
             "spec": {"nodeSelector": {"no": "node"}, "containers": [{"name": "a", "image": "busybox:1"}]},
         }});
         let gateway = json!({"gatewayClassName": "skep", "listeners": [{"name": "a", "port": 80, "protocol": "HTTP"}]});
+        let streams = json!({"gatewayClassName": "skep", "allowedListeners": {"namespaces": {"from": "Same"}}, "listeners": [
+            {"name": "tls", "port": 1000, "protocol": "TLS", "tls": {"mode": "Passthrough"}},
+            {"name": "tcp", "port": 1001, "protocol": "TCP"},
+            {"name": "udp", "port": 1002, "protocol": "UDP"},
+        ]});
+        // No password has these hashes.
+        let users = |scheme: &str| json!({"stringData": {"auth": format!("user:{scheme}{}", ".".repeat(53))}});
         let quota = json!({"spec": {"hard": {"pods": RUNNING_PODS_MAX.to_string()}}});
         let fixtures = [
             ("api/v1", "configmaps", "large", json!({"data": {"key": "x".repeat(100_000)}})),
             ("api/v1", "secrets", "tls", tls(1)),
             ("api/v1", "secrets", "chain", tls(if has_large { 1000 } else { 2 })),
+            ("api/v1", "secrets", "users", users("{SHA}")),
+            ("api/v1", "secrets", "users-05", users("$2y$05$")),
+            ("api/v1", "secrets", "users-10", users("$2y$10$")),
+            ("api/v1", "secrets", "users-12", users("$2y$12$")),
             ("api/v1", "services", "web", json!({"spec": {"ports": [{"name": "n0", "port": 80}]}})),
             ("apis/apps/v1", "deployments", "web", json!({"spec": workload})),
             ("apis/gateway.networking.k8s.io/v1", "gateways", "web", json!({"spec": gateway})),
+            ("apis/gateway.networking.k8s.io/v1", "gateways", "streams", json!({"spec": streams})),
         ];
         let quota = runs_pods.then_some(("api/v1", "resourcequotas", "pods", quota));
         for (group, plural, fixture, mut object) in fixtures.into_iter().chain(quota) {

@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 use crate::api::{Api, JSON, eventually};
 use crate::flood::during_flood;
 
-const NAME: &str = "neighbor";
-const NAMESPACE: &str = "/api/v1/namespaces/neighbor";
+pub(crate) const NAME: &str = "neighbor";
+pub(crate) const NAMESPACE: &str = "/api/v1/namespaces/neighbor";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/neighbor/deployments";
 const START_INTERVAL: Duration = Duration::from_secs(10);
 const GET_INTERVAL: Duration = Duration::from_millis(25);

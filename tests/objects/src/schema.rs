@@ -17,6 +17,8 @@ pub(crate) struct Kind {
     pub(crate) schema: Value,
     /// Objects to start from, without name.
     pub(crate) seeds: Vec<Value>,
+    /// Its objects in `examples.yaml`, by name.
+    pub(crate) examples: BTreeMap<String, Value>,
 }
 
 impl Kind {
@@ -37,6 +39,7 @@ pub(crate) struct Schemas {
 impl Schemas {
     pub(crate) async fn discover(admin: &Api) -> Result<Self> {
         let seeds: Value = serde_saphyr::from_str(include_str!("seeds.yaml")).context("parse seeds.yaml")?;
+        let examples: Value = serde_saphyr::from_str(include_str!("examples.yaml")).context("parse examples.yaml")?;
         let (mut kinds, mut components) = (BTreeMap::new(), Map::new());
         for group in Discovery::new(admin.client()).run().await?.groups() {
             for (resource, can) in group.versions().flat_map(|version| group.versioned_resources(version)) {
@@ -48,7 +51,15 @@ impl Schemas {
                     let mut document = admin.get(&format!("/openapi/v3/{}", prefix(&resource.api_version))).await?;
                     components.extend(serde_json::from_value::<Map<_, _>>(document["components"]["schemas"].take())?);
                 }
+                let own = examples["examples"]
+                    .as_object()
+                    .into_iter()
+                    .flatten()
+                    .filter(|(_, it)| it["kind"] == resource.kind);
+                let mut examples: BTreeMap<_, _> = own.map(|(name, object)| (name.clone(), object.clone())).collect();
+                examples.values_mut().for_each(|object| object["apiVersion"] = resource.api_version.as_str().into());
                 let kind = Kind {
+                    examples,
                     schema: find(&components, &gvk).with_context(|| format!("{gvk} has no schema"))?.clone(),
                     seeds: seeds["kinds"][&resource.kind].as_array().cloned().unwrap_or_default(),
                     is_namespaced: can.scope == Scope::Namespaced,

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use http::{Method, StatusCode};
 use rand::RngExt as _;
-use rand::seq::IndexedRandom as _;
+use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use serde_json::{Value, json};
 
 use crate::api::{Api, JSON, MERGE_PATCH};
-use crate::generate::Generator;
+use crate::generate::{Generator, fill_in};
 use crate::namespace::Namespace;
 use crate::schema::{Kind, Schemas};
 
@@ -167,7 +167,9 @@ impl<'a> Worker<'a> {
         let known = self.corpus.get(&collection).and_then(|known| known.choose(&mut self.generator.random)).cloned();
         // The seeds have the lists that are worth growing, and the corpus loses some of them.
         let known = known.filter(|_| self.generator.random.random_bool(if is_large { 0.2 } else { 0.8 }));
-        let mut object = known.unwrap_or_else(|| self.generator.seed(kind));
+        let example = kind.examples.values().choose(&mut self.generator.random);
+        let example = example.filter(|_| kind.seeds.is_empty() || self.generator.random.random_bool(0.4));
+        let mut object = known.or_else(|| example.cloned()).unwrap_or_else(|| self.generator.seed(kind));
         self.change(kind, &mut object, is_large);
         (object["apiVersion"], object["kind"]) = (kind.api_version.as_str().into(), kind.name.as_str().into());
         object["metadata"]["name"] = name.into();
@@ -264,6 +266,9 @@ impl<'a> Worker<'a> {
         for _ in 0..self.generator.pick(if is_large { &[0, 0, 1] } else { &[1, 1, 2] }) {
             self.generator.mutate(&kind.schema, "", object);
         }
+        if self.generator.random.random_bool(0.3) {
+            self.generator.mutate_text(kind, object);
+        }
         if is_large {
             self.generator.grow(object);
         }
@@ -275,7 +280,10 @@ impl<'a> Worker<'a> {
                 _ => {}
             }
         }
-        localize(object, self.namespace);
+        fill_in(object, &self.namespace.name, "web");
+        if !self.namespace.runs_pods {
+            keep_pending(object);
+        }
     }
 
     fn remember(&mut self, collection: String, object: Value) {
@@ -287,16 +295,11 @@ impl<'a> Worker<'a> {
     }
 }
 
-/// Fills in the namespace's name, and keeps pods off the node unless they are to run.
-fn localize(value: &mut Value, namespace: &Namespace) {
-    match value {
-        Value::String(text) if text == "$NAMESPACE" => text.clone_from(&namespace.name),
-        Value::Object(fields) => {
-            if fields.contains_key("containers") && !namespace.runs_pods {
-                fields.entry("nodeSelector").or_insert_with(|| json!({}))["no"] = "node".into();
-            }
-            fields.values_mut().for_each(|value| localize(value, namespace));
-        }
-        _ => {}
+/// Keeps the pods of an object off the node.
+fn keep_pending(value: &mut Value) {
+    let Value::Object(fields) = value else { return };
+    if fields.contains_key("containers") {
+        fields.entry("nodeSelector").or_insert_with(|| json!({}))["no"] = "node".into();
     }
+    fields.values_mut().for_each(keep_pending);
 }
