@@ -77,6 +77,8 @@ annotations:
       - {forwarding-mode: snat|dsr}
       - {removed-backends: keep|reset, outlier-detection: enabled|disabled}
       - {slow-start-seconds: <number>}
+      # Nodes also get unknown annotations with this prefix.
+      - {x: <any>}
       - {load-balancer-ips: <addresses>, load-balancer-sharing-key: <name>}
   - {kinds: [Pod], prefix: service.skep.io/, groups: [{weight: <number>}]}
   - {kinds: [EndpointSlice], prefix: service.skep.io/, groups: [{weights: <weights>}]}
@@ -84,6 +86,7 @@ annotations:
   - {kinds: [NetworkPolicy, ClusterNetworkPolicy, NodeNetworkPolicy], prefix: network.skep.io/, groups: [{audit: <boolean>}]}
   # Skep writes the rest itself, but a tenant can put them on its own objects.
   - {kinds: [Service, Secret, EndpointSlice], prefix: ingress.skep.io/, groups: [{source: <any>, keys: <any>, forwards: <any>}]}
+  - {kinds: [Pod], prefix: network.skep.io/, groups: [{on-other-node: <any>}]}
   - {kinds: [Node], prefix: ingress.skep.io/, groups: [{proxy: <any>, sockets: <any>}]}
   - kinds: [Node, Namespace]
     prefix: network.skep.io/
@@ -92,4 +95,5 @@ annotations:
     prefix: ""
     groups:
       - {apiserver.skep.io/address: <address>, network.skep.io/report: <any>, skep.io/via: <any>}
+      - {network.skep.io/older-nodes-until: <any>}
       - {skep.io/ca-rotation: <any>, skep.io/previous-token-sha256: <any>}
