@@ -49,14 +49,17 @@ impl Account {
     }
 }
 
-/// An IPv4 address, or an IPv6 /64, which one host can have to itself (RFC 8273).
+/// An IPv4 address, or an IPv6 /64, which one host can have to itself (RFC 8273). Unique
+/// local addresses (RFC 4193) count singly, because all pods of a node share one such /64.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Source(IpAddr);
 
 impl From<IpAddr> for Source {
     fn from(address: IpAddr) -> Self {
         Self(match address.to_canonical() {
-            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+            IpAddr::V6(address) if !address.is_unique_local() => {
+                Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into()
+            }
             address => address,
         })
     }
@@ -64,7 +67,8 @@ impl From<IpAddr> for Source {
 
 impl std::fmt::Display for Source {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}{}", self.0, if self.0.is_ipv6() { "/64" } else { "" })
+        let is_prefix = matches!(self.0, IpAddr::V6(address) if !address.is_unique_local());
+        write!(f, "{}{}", self.0, if is_prefix { "/64" } else { "" })
     }
 }
 
@@ -88,9 +92,12 @@ mod tests {
 
     #[test]
     fn a_source_is_an_address_or_an_ipv6_prefix() {
-        for (address, expected) in
-            [("192.0.2.1", "192.0.2.1"), ("::ffff:192.0.2.1", "192.0.2.1"), ("2001:db8:0:1:2::3", "2001:db8:0:1::/64")]
-        {
+        for (address, expected) in [
+            ("192.0.2.1", "192.0.2.1"),
+            ("::ffff:192.0.2.1", "192.0.2.1"),
+            ("2001:db8:0:1:2::3", "2001:db8:0:1::/64"),
+            ("fd00:42::3", "fd00:42::3"),
+        ] {
             assert_eq!(Source::from(address.parse::<IpAddr>().unwrap()).to_string(), expected);
         }
     }
