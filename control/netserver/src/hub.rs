@@ -115,7 +115,8 @@ impl Hub {
         let pause = pace(state.followers.len());
         let (entries, commit) = if state.followers.get(&node).filter(|it| it.serial == serial)?.needs_selectors() {
             drop(state);
-            let (_turn, hub) = (self.turns.acquire(&tenant_of(node)).await, Arc::clone(&self));
+            // Not behind the node's waits, which depend on it.
+            let (_turn, hub) = (self.turns.acquire(&format!("updates/{node}")).await, Arc::clone(&self));
             blocking(move || hub.state.blocking_lock().flush(node, serial)).await?
         } else {
             state.flush(node, serial)?

@@ -47,7 +47,7 @@ impl Hub {
     ) -> Result<(), String> {
         let (deadline, mut evaluated) = (Instant::now().plus(timeout), self.evaluated.subscribe());
         self.reach(revision, timeout).await?;
-        let (audience, revision) = loop {
+        let (mut audience, revision) = loop {
             let planned = self.read(tenant, |state| plan(state).map(|audience| (audience, state.changed))).await;
             match planned {
                 Ok(planned) => break planned,
@@ -58,14 +58,23 @@ impl Hub {
         loop {
             let check = |state: &State| {
                 let is_behind = |node: &NodeId| state.in_force_for(*node, namespace) < revision;
+                // The floors say nothing about a namespace that any node is behind with.
+                if state.partial_floor.behind.iter().any(|it| Some(*it) == namespace)
+                    && matches!(audience, Audience::All)
+                {
+                    audience = Audience::Only(state.live().collect());
+                }
+                if let Audience::Only(nodes) = &mut audience {
+                    nodes.retain(is_behind);
+                }
                 match &audience {
                     Audience::All if state.floor.max(state.partial_floor.revision_for(namespace)) >= revision => {
                         Some(None)
                     }
-                    Audience::Only(nodes) if !nodes.iter().any(is_behind) => Some(None),
+                    Audience::Only(nodes) if nodes.is_empty() => Some(None),
                     _ if Instant::now() < deadline => None,
                     Audience::All => Some(state.late(state.live().filter(is_behind), revision)),
-                    Audience::Only(nodes) => Some(state.late(nodes.iter().copied().filter(is_behind), revision)),
+                    Audience::Only(nodes) => Some(state.late(nodes.iter().copied(), revision)),
                 }
             };
             if let Some(late) = self.read(tenant, check).await {

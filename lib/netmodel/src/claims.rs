@@ -53,7 +53,10 @@ impl Claims {
             let before = claimants.first().map(|(_, first)| first.clone());
             let entry = (*rank, owner.clone());
             let _changed = if claims.contains(claim) { claimants.insert(entry) } else { claimants.remove(&entry) };
-            others.extend(before.into_iter().chain(claimants.first().map(|(_, first)| first.clone())));
+            let after = claimants.first().map(|(_, first)| first.clone());
+            if before != after {
+                others.extend(before.into_iter().chain(after));
+            }
             if claimants.is_empty() {
                 self.claimants.remove(key);
             }

@@ -475,7 +475,7 @@ fn specs_by<'a>(
     specs.range(first..).take_while(move |(name, _)| name.service == *owner)
 }
 
-/// An upper bound of the entries of a Service. Counting stops soon after its limit.
+/// The entries of a Service. Counting stops soon after its limit.
 fn entries(service: &Decoded, slices: &[(String, Slice)]) -> u64 {
     let (mut total, has_weights) = (0, slices.iter().any(|(_, slice)| slice.has_weights()));
     for port in &service.ports {
@@ -486,7 +486,8 @@ fn entries(service: &Decoded, slices: &[(String, Slice)]) -> u64 {
             if has_table { table_size(port.options.algorithm, backends.min(u16::MAX.into())) as usize } else { 0 };
         let frontends = service.frontends(port).count() + service.sources(port).count();
         let specs = if is_split(service, port) { 2 } else { 1 };
-        total += (specs * (frontends * FRONTEND_ENTRIES + backends + slots.div_ceil(MAGLEV_SLOTS))) as u64;
+        // The second table is only for this node's backends, and usually small.
+        total += (specs * (frontends * FRONTEND_ENTRIES + backends) + slots.div_ceil(MAGLEV_SLOTS)) as u64;
         if total > SERVICE_ENTRIES_MAX {
             break;
         }

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use axum::Router;
 use axum::http::{HeaderName, StatusCode, header};
@@ -18,6 +19,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 const WEIGHT: HeaderName = HeaderName::from_static("x-load-balancing-endpoint-weight");
 const BACKLOG: u32 = 128;
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The open ports, by Service.
 #[derive(Default)]
@@ -33,7 +35,7 @@ struct Served {
 
 impl HealthPorts {
     /// Updates a Service's answer, or closes its port if `None`. If a port cannot be opened, this
-    /// is logged, and load balancers send the node no connections.
+    /// is logged, and load balancers send the node no connections until a retry succeeds.
     pub(crate) fn set(&mut self, service: &ObjectName, check: Option<HealthCheck>) {
         let Some(check) = check else {
             self.served.remove(service);
@@ -44,16 +46,22 @@ impl HealthPorts {
             return;
         }
         self.served.remove(service);
-        let listener = match listen(check.port) {
-            Ok(listener) => listener,
-            Err(error) => {
-                tracing::error!(%service, port = check.port, %error, "failed to open the health check node port");
-                return;
-            }
-        };
+        let first = listen(check.port).inspect_err(|error| {
+            tracing::error!(%service, port = check.port, %error, "failed to open the health check node port; retrying");
+        });
         let local = Arc::new(AtomicUsize::new(check.local));
         let stop = CancellationToken::new();
-        tokio::spawn(serve(listener, service.clone(), Arc::clone(&local), stop.clone()));
+        let (name, count, stopped) = (service.clone(), Arc::clone(&local), stop.clone());
+        tokio::spawn(async move {
+            let mut opened = first;
+            // The port's former Service may not have closed it yet.
+            while opened.is_err() && stopped.run_until_cancelled(tokio::time::sleep(RETRY_AFTER)).await.is_some() {
+                opened = listen(check.port);
+            }
+            if let Ok(listener) = opened {
+                serve(listener, name, count, stopped).await;
+            }
+        });
         self.served.insert(service.clone(), Served { port: check.port, local, _stop: stop.drop_guard() });
     }
 }
@@ -93,8 +101,6 @@ fn answer(service: &ObjectName, local: usize) -> Response {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpStream;
 

@@ -9,10 +9,11 @@ use skep_netmodel::ObjectName;
 use skep_netstream::Mark;
 
 /// After a node has written a Service with this many table entries, the other changes of its
-/// namespace wait three times as long as that took, and at most 10 seconds.
+/// namespace wait three times as long as that took, and at most 3 seconds.
 #[doc(alias = "limit")]
 const LARGE_SERVICE_ENTRIES: u64 = 4_096;
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Well below the time for which pods wait for nodes.
+const PAUSE_MAX: Duration = Duration::from_secs(3);
 
 pub(super) struct Backlog {
     queue: FairQueue<ObjectName>,

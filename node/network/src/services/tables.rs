@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use rand::seq::SliceRandom as _;
 use skep_bpf::{Datapath, Drift, Error, OpenConnections};
 use skep_clock::InstantExt as _;
 use skep_netmodel::{Adjustments, BackendState, Change, Ejection, ObjectName, PortName, Protocol, ServiceSpec};
@@ -170,8 +171,9 @@ impl ServiceTables {
     /// Raises the weights of the backends in slow start. The lock is held for one port at a time.
     pub(crate) fn advance_slow_starts(&self) {
         let now = self.created.elapsed();
-        let due: Vec<_> = self.desired().iter().flat_map(|all| all.adjusted(|it| it.is_due(now))).collect();
-        for namespace in due.chunk_by(|a, b| a.name.service.namespace == b.name.service.namespace) {
+        let mut due: Vec<_> = self.desired().iter().flat_map(|all| all.adjusted(|it| it.is_due(now))).collect();
+        for namespace in due.chunk_by_mut(|a, b| a.name.service.namespace == b.name.service.namespace) {
+            namespace.shuffle(&mut rand::rng());
             let began = Instant::now();
             for spec in namespace.iter().take_while(|_| began.elapsed() < SLOW_START_TURN) {
                 self.adjust(|desired, _| Vec::from_iter(desired.specs.get(&spec.name).cloned()), |_, _| {});

@@ -59,6 +59,10 @@ pub(super) struct Quotas {
     cluster: Quota,
 }
 
+/// Follows the subjects' namespace in the claims of policies in audit mode, which must not cost
+/// enforced policies their peers.
+const AUDIT_SUFFIX: &str = "/audit";
+
 /// An upper bound of a policy's rows, and of the time to build them.
 #[derive(Debug, Default)]
 pub(super) struct Charge {
@@ -68,6 +72,7 @@ pub(super) struct Charge {
     identities: BTreeMap<String, u64>,
     /// The other rows of one subject.
     other: u64,
+    is_audit: bool,
 }
 
 impl Charge {
@@ -141,11 +146,15 @@ impl PolicyModel {
             };
             for own in old.subjects.keys().chain(new.subjects.keys()).collect::<BTreeSet<_>>() {
                 changed.extend(set(self.row_quota.of(&name), ObjectName::new(own, &name.name), new.own(own)));
-                let peers = if old.subjects.get(own) == new.subjects.get(own) { &differing } else { &all };
-                for &peers in peers.iter().filter(|peers| **peers != own) {
-                    let (quota, claim) = (self.foreign_quota.of(&name), ObjectName::new(own, peers));
-                    let others = quota.size(&claim).saturating_sub(old.between(own, peers));
-                    foreign.extend(set(quota, claim, others.saturating_add(new.between(own, peers))));
+                let is_alike = (old.subjects.get(own), old.is_audit) == (new.subjects.get(own), new.is_audit);
+                for &peers in if is_alike { &differing } else { &all }.iter().filter(|peers| **peers != own) {
+                    for is_audit in BTreeSet::from([old.is_audit, new.is_audit]) {
+                        let rows = |it: &Charge| if it.is_audit == is_audit { it.between(own, peers) } else { 0 };
+                        let (quota, claim) =
+                            (self.foreign_quota.of(&name), ObjectName::new(account(own, is_audit), peers));
+                        let others = quota.size(&claim).saturating_sub(rows(&old));
+                        foreign.extend(set(quota, claim, others.saturating_add(rows(&new))));
+                    }
                 }
             }
             self.charged.extend((!new.subjects.is_empty()).then_some((name, new)));
@@ -172,13 +181,16 @@ impl PolicyModel {
     }
 
     /// The namespaces whose identities get no rows for the subjects of a namespace.
-    pub(super) fn refused_peers(&self, is_cluster: bool, namespace: &str) -> Option<&BTreeSet<String>> {
-        self.refused_peers[usize::from(is_cluster)].get(namespace)
+    pub(super) fn refused_peers(&self, is_cluster: bool, is_audit: bool, namespace: &str) -> Option<&BTreeSet<String>> {
+        let all = &self.refused_peers[usize::from(is_cluster)];
+        if is_audit { all.get(&account(namespace, true)) } else { all.get(namespace) }
     }
 
-    /// Whether the cluster's policies refuse a namespace for a subject.
-    pub(super) fn has_refused_peers(&self, subject: u32) -> bool {
-        self.namespace_of(subject).is_some_and(|namespace| self.refused_peers(true, namespace).is_some())
+    /// The ids of the namespaces that the cluster's policies refuse for a subject.
+    pub(super) fn refused_ids(&self, subject: u32) -> Vec<u32> {
+        let refused = |is_audit| self.refused_peers(true, is_audit, self.namespace_of(subject)?);
+        let names = [false, true].into_iter().filter_map(refused).flatten();
+        names.filter_map(|name| self.namespaces.get(name)).map(|entry| entry.id).collect()
     }
 
     /// Applies the decision on a claim in `foreign_quota`.
@@ -192,14 +204,19 @@ impl PolicyModel {
         if !is_changed {
             return;
         }
+        let (own, is_audit) = (own.trim_end_matches(AUDIT_SUFFIX), own.ends_with(AUDIT_SUFFIX));
         let subjects = self.subjects.keys().filter(|id| self.namespace_of(**id) == Some(own));
         self.dirty.extend(subjects.map(|id| (*id, Dirty::All)).collect::<Vec<_>>());
-        let policies = self.charged.iter().filter(|(name, _)| name.is_cluster_scoped() == is_cluster);
+        let policies =
+            self.charged.iter().filter(|(name, it)| (name.is_cluster_scoped(), it.is_audit) == (is_cluster, is_audit));
         if let Some((refusal, (name, _))) = refusal.zip(policies.max_by_key(|(_, charge)| charge.between(own, peers))) {
-            let kind = if is_cluster { "ClusterNetworkPolicy" } else { "NetworkPolicy" };
+            // A tenant may not learn about other namespaces.
+            let (kind, what) = match is_cluster {
+                true => ("ClusterNetworkPolicy", format!("for namespace {own} and its peers in {peers}, {refusal}")),
+                false => ("NetworkPolicy", "the peers in another namespace need too many rows".to_owned()),
+            };
             let cause = Cause::LocalLimit(format!(
-                "for the peers in namespace {peers} of the pods of namespace {own} on this node, {refusal}; rules \
-                 that select these peers by pod labels or named ports fail closed for them"
+                "{what}; on this node, rules that select these peers by pod labels or named ports fail closed for them"
             ));
             self.tables.delta.problems.push(Problem::limit(kind, name, "spec.ingress and spec.egress", cause));
         }
@@ -212,6 +229,7 @@ impl PolicyModel {
             *charge.subjects.entry(namespace.to_owned()).or_default() += 1;
         }
         let Some(entry) = self.policies.get(name).filter(|_| !charge.subjects.is_empty()) else { return charge };
+        charge.is_audit = entry.policy.is_audit;
         // The ports of each distinct peer, and the number of its uses.
         let mut uses = BTreeMap::<&Peer, (u64, u64)>::new();
         for rule in entry.policy.ingress.iter().chain(&entry.policy.egress) {
@@ -243,6 +261,11 @@ impl PolicyModel {
         let cause = cause(format!("for {what}, {refusal}; {effect}"));
         self.problem(vec![Problem::limit(kind, name, "spec.ingress and spec.egress", cause)]);
     }
+}
+
+/// The namespace of a claim in `foreign_quota`.
+fn account(namespace: &str, is_audit: bool) -> String {
+    [namespace, if is_audit { AUDIT_SUFFIX } else { "" }].concat()
 }
 
 /// The cost of keeping a policy's groups up to date.

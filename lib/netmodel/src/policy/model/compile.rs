@@ -41,12 +41,13 @@ impl PolicyModel {
         let mut users = BTreeMap::new();
         for (subject, dirty) in std::mem::take(&mut self.dirty) {
             match dirty {
-                // The Deny for a refused namespace depends on all its identities.
-                Dirty::Peers(peers) if peers.len() <= SINGLE_PEERS && !self.has_refused_peers(subject) => {
+                Dirty::Peers(peers) if peers.len() <= SINGLE_PEERS => {
                     for peer in peers {
                         let users = users.entry(peer).or_insert_with(|| self.users_of(peer));
                         self.compile_rows(subject, Some((peer, users.as_ref())));
                     }
+                    // The Deny for a refused namespace depends on all its identities.
+                    self.refused_ids(subject).into_iter().for_each(|id| self.compile_rows(subject, Some((id, None))));
                 }
                 Dirty::All | Dirty::Peers(_) => self.compile_rows(subject, None),
             }
@@ -141,7 +142,10 @@ impl PolicyModel {
             }
             let entries = entries.filter(|(name, _)| users.flatten().is_none_or(|users| users.contains(*name)));
             for (name, entry) in entries.filter(|(_, it)| isolating.is_none() || it.policy.tier != Tier::Baseline) {
-                let filter = Filter { only, refused: self.refused_peers(name.is_cluster_scoped(), namespace) };
+                let filter = Filter {
+                    only,
+                    refused: self.refused_peers(name.is_cluster_scoped(), entry.policy.is_audit, namespace),
+                };
                 let closed = entry.closed_in.contains(namespace).then(|| entry.policy.closed());
                 let Policy { tier, priority, ingress, egress, .. } = closed.as_ref().unwrap_or(&entry.policy);
                 for (index, rule) in if direction == Direction::Ingress { ingress } else { egress }.iter().enumerate() {
@@ -185,7 +189,8 @@ impl PolicyModel {
         let Some(refused) = filter.refused.filter(|_| rule.action != Action::Accept) else { return };
         for group in rule.peers.iter().chain(&rule.named_peers).filter_map(|peer| self.group_of(peer)) {
             let matched = refused.iter().filter(|name| group.identities.contains_key(*name));
-            matched.filter_map(|name| self.namespaces.get(name)).for_each(|entry| visit(entry.id));
+            let ids = matched.filter_map(|name| self.namespaces.get(name)).map(|entry| entry.id);
+            ids.filter(|id| filter.only.is_none_or(|only| only == *id)).for_each(&mut visit);
         }
     }
 

@@ -70,6 +70,10 @@ fn a_namespace_with_too_many_identities_loses_only_its_own_access() {
     assert_eq!([2, 10, 26].map(|from| enters(&model, from, 1)), [true, false, false]);
     ["p25", "p26"].into_iter().for_each(|name| model.remove_pod("y", name));
     assert!(enters(&model, 10, 1));
+    let mut audited = allowing("audited", vec![labelled(); 64], NAMESPACE_POLICY_ROWS_MAX / 64 / 16 + 1);
+    audited.metadata.annotations = Some([(AUDIT.to_owned(), "true".to_owned())].into());
+    model.upsert_policy(&audited);
+    assert!(refused(&mut model) == ["audited"] && enters(&model, 10, 1));
 }
 
 #[test]
@@ -84,6 +88,8 @@ fn a_namespace_with_too_many_identities_is_denied_alone() {
     assert_eq!(refused(&mut model), ["admin"]);
     assert_eq!([1, 2].map(|port| enters(&model, 2, port)), [false, true]);
     assert_eq!([1, 2].map(|port| enters(&model, 10, port)), [false, false]);
+    model.upsert_pod(&pod(26, "y", "26", 80));
+    assert!(!enters(&model, 26, 1) && enters(&model, 2, 2));
 }
 
 #[test]
