@@ -42,6 +42,7 @@ pub(crate) async fn run(context: Context, plugin: Option<Plugin>) {
         serve(&context, Cloud::new(&context, plugin)).await;
     }
     if let Some(provider) = BareMetal::start(&context).await {
+        let _metrics = provider.export_metrics();
         serve(&context, provider).await;
     }
 }

@@ -72,6 +72,13 @@ mod tests {
     }
 
     #[test]
+    fn the_clock_may_wrap() {
+        let mut row = Attempt::default();
+        let times = [u32::MAX - 99, 149, 150, 150 + (1 << 31)];
+        assert_eq!(times.map(|now_ms| note_attempt(&mut row, 1, now_ms)), [false, false, true, true]);
+    }
+
+    #[test]
     fn neighbouring_backends_have_different_rows() {
         let key = |n: u16| BackendKey::new(7, Ip::from_v4(Ip4([10, 42, (n >> 8) as u8, n as u8])), Be16::new(80));
         let rows: BTreeSet<u32> = (0..1_000).map(|n| attempt_slot(&key(n), 1).0).collect();

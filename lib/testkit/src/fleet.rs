@@ -382,7 +382,7 @@ impl Fleet {
         let kubeconfig = self.kubeconfig(server);
         command.arg("--state-dir").arg(state_dir(&name).join(server)).arg("--kubeconfig").arg(&kubeconfig);
         if options.server_args.iter().all(|arg| arg != "--cluster-cidr") {
-            command.args(["--cluster-cidr", &options.family.cluster_cidr()]);
+            command.args(["--cluster-cidr", &options.cluster_cidr()]);
         }
         command.args(["--service-cidr", &options.service_cidr()]).args(&options.server_args);
         if !join.is_empty() {

@@ -4,10 +4,15 @@ use std::collections::BTreeSet;
 use std::os::fd::AsFd as _;
 use std::sync::atomic::Ordering::SeqCst;
 
-use skep_abi::{CONNTRACK, CtRow, CtState, CtStatus, NAME_POLICY, Name, NameKey, PolicyEpoch, SVC_STATS, WRITES};
+use aya::Pod;
+use skep_abi::{
+    ATTEMPTS, Attempt, CONNTRACK, CtRow, CtState, CtStatus, MapSpec, NAME_POLICY, Name, NameKey, PolicyEpoch,
+    RECENT_GAP_ROW, RECENT_PER_MINUTE_MAX, RECENT_RATES, SVC_STATS, WRITES,
+};
 
 use crate::error::Context as _;
 use crate::mapped::MappedRows;
+use crate::table::Table;
 use crate::{Error, Inspector, sys};
 
 /// A counter that was at its end has wrapped once it is below this.
@@ -28,6 +33,10 @@ pub enum Wrapping {
     Turns,
     /// The buckets of the Services' latency histograms.
     LatencyBuckets,
+    /// The clock of outlier detection: all rows were taken just before it wrapped.
+    OutlierClock,
+    /// The clock of the flow history: all senders reached their limit just before it wrapped.
+    HistoryClock,
 }
 
 /// Tells whether a counter has wrapped since [`Inspector::age`].
@@ -87,6 +96,21 @@ impl Inspector {
                     Ok(all.flat_map(|(_, per_cpu)| per_cpu).flat_map(|stats| stats.latency).any(|count| count < HALF))
                 })
             }
+            // No backend has an even tag.
+            Wrapping::OutlierClock => {
+                self.backdate(ATTEMPTS, ATTEMPTS.entries, Attempt { tag: 2, since_ms: u32::MAX })?
+            }
+            Wrapping::HistoryClock => {
+                self.backdate(RECENT_RATES, RECENT_GAP_ROW, u32::MAX << 16 | RECENT_PER_MINUTE_MAX)?
+            }
         })
+    }
+
+    /// The kernel's clock cannot be set, so this dates rows to its previous period. Programs only
+    /// replace such a row if they see it as old.
+    fn backdate<V: Pod + Default + PartialEq>(&self, spec: MapSpec, len: u32, old: V) -> Result<HasWrapped, Error> {
+        let table = Table::<u32, V>::new(self.pins.require_map(&spec)?, spec);
+        table.put_all(&(0..len).map(|row| (row, old)).collect::<Vec<_>>())?;
+        Ok(Box::new(move |_| Ok(table.dump()?.iter().any(|(row, value)| *row < len && *value != old))))
     }
 }

@@ -110,7 +110,10 @@ impl PacketCapture {
 
 impl Drop for PacketCapture {
     fn drop(&mut self) {
+        // What stayed in the maps would count as their pressure.
+        let _cleared_by_next_capture = self.renew(&[]);
         self.set_end(0);
+        while self.ring.next().is_some() {}
     }
 }
 

@@ -21,6 +21,7 @@ mod age;
 mod announce;
 mod attach;
 mod balance;
+mod buffers;
 mod capture;
 mod clock;
 mod clsact;

@@ -1,5 +1,6 @@
 //! bpf(2) calls that aya lacks: batch operations, link updates and object info.
 
+use std::collections::BTreeSet;
 use std::ffi::CString;
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
@@ -273,15 +274,22 @@ pub(crate) fn delete_batch<K>(map: BorrowedFd<'_>, keys: &[K]) -> io::Result<()>
 
 /// Deletes all elements of a hash or trie that nothing else changes.
 pub(crate) fn delete_all(map: BorrowedFd<'_>) -> io::Result<()> {
-    let (size, mut keys) = (info::<MapInfo>(map)?.key_size as usize, Vec::<Vec<u8>>::new());
-    let call = |command, key, value| bpf(command, &mut Element { map_fd: raw(map), pad: 0, key, value, flags: 0 });
-    loop {
-        let (last, mut next) = (keys.last().map_or(0, |key| key.as_ptr() as u64), vec![0; size]);
-        if !absent_is_false(call(MAP_GET_NEXT_KEY, last, next.as_mut_ptr() as u64))? {
-            return keys.iter().try_for_each(|key| call(MAP_DELETE_ELEM, key.as_ptr() as u64, 0).map(drop));
+    let element = |key: &[u8]| Element { map_fd: raw(map), pad: 0, key: key.as_ptr() as u64, value: 0, flags: 0 };
+    keys(map)?.iter().try_for_each(|key| bpf(MAP_DELETE_ELEM, &mut element(key)).map(drop))
+}
+
+/// The keys of a hash or trie. Some may be missing if others are deleted meanwhile.
+pub(crate) fn keys(map: BorrowedFd<'_>) -> io::Result<BTreeSet<Vec<u8>>> {
+    let (info, mut keys) = (info::<MapInfo>(map)?, Vec::<Vec<u8>>::new());
+    for _ in 0..info.max_entries {
+        let (key, mut next) = (keys.last().map_or(0, |key| key.as_ptr() as u64), vec![0; info.key_size as usize]);
+        let mut attr = Element { map_fd: raw(map), pad: 0, key, value: next.as_mut_ptr() as u64, flags: 0 };
+        if !absent_is_false(bpf(MAP_GET_NEXT_KEY, &mut attr))? {
+            break;
         }
         keys.push(next);
     }
+    Ok(keys.into_iter().collect())
 }
 
 /// Zeroes an array. `copies` is the number of possible CPUs for a per-CPU array, and otherwise 1.

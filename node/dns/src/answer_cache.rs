@@ -26,6 +26,11 @@ impl AnswerCache {
         Some([id, answer].concat())
     }
 
+    /// The fraction of the cache that holds answers from this version of the zone.
+    pub(crate) fn pressure(&self, version: u32) -> f64 {
+        if self.version == version { self.answers.len() as f64 / LEN_MAX as f64 } else { 0.0 }
+    }
+
     /// Caches an answer from this version of the zone.
     pub(crate) fn insert(&mut self, query: &[u8], answer: &[u8], version: u32) {
         let (Some(query), Some(answer)) = (query.get(ID_LEN..), answer.get(ID_LEN..)) else { return };

@@ -19,7 +19,7 @@
 //!
 //! Tasks: the server has one thread, with a task for each interface, each TCP connection, and each
 //! query that waits for upstream servers. All are limited per interface. Blocking tasks write the
-//! zone to disk and to the next server. In the daemon, one task copies the server's log.
+//! zone to disk and to the next server. In the daemon, two tasks read the server's output.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
@@ -31,6 +31,7 @@ mod links;
 mod message;
 mod outbox;
 mod policy;
+mod pressure;
 mod process;
 mod resolver;
 mod server;
@@ -45,6 +46,7 @@ pub use handover::stop;
 pub use hickory_proto::rr::Name;
 pub use link::reserve;
 pub use links::PodLink;
+pub use pressure::cache_pressure;
 pub use process::{Options, Process, is_server};
 pub use server::server_main;
 pub use upstream::Stub;

@@ -17,6 +17,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStderr, ChildStdin, Command};
 use tracing::level_filters::LevelFilter;
 
+use crate::pressure::read_reports;
 use crate::{Change, PodLink, Stub};
 
 /// The name under which the binary acts as the DNS server.
@@ -82,10 +83,11 @@ impl Process {
     pub async fn start(options: Options, links: Vec<PodLink>) -> io::Result<Self> {
         // An upgrade may have replaced the file at the binary's path.
         let mut command = Command::new("/proc/self/exe");
-        command.arg0(NAME).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+        command.arg0(NAME).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn()?;
         let (input, log) = child.stdin.take().zip(child.stderr.take()).ok_or(io::ErrorKind::BrokenPipe)?;
         tokio::spawn(copy_log(log));
+        tokio::spawn(read_reports(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?));
         let mut process = Self { child, input };
         let log_filter = format!("warn,skep_dns={}", LevelFilter::current());
         process.send(&Start { options, links, log_filter }).await?;

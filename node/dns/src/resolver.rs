@@ -56,6 +56,12 @@ impl Resolver {
         (version, self.known.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
+    /// How full the caches are: that of the zone's answers, and the fullest one of external names.
+    pub(crate) fn pressure(&self) -> [f64; 2] {
+        let (version, known) = self.known();
+        [known.pressure(version), self.upstreams.read().unwrap_or_else(PoisonError::into_inner).pressure()]
+    }
+
     /// The answer, if the zone alone gives it. `search` is the client's search list.
     pub(crate) fn answer(&self, query: &Query, search: &[Name]) -> Option<Reply> {
         let reply = self.local(query.name(), query.query_type())?.ok()?;

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::net::unix::pipe;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -21,7 +21,7 @@ use crate::zone::Zone;
 use crate::zone_file::ZoneFile;
 use crate::{Change, Options, PORT, PodLink, handover};
 
-/// The interval for retrying failed interfaces and rereading `resolv.conf`.
+/// The interval for retrying failed interfaces, rereading `resolv.conf` and reporting pressure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The time for open queries and connections after SIGTERM.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -79,7 +79,9 @@ async fn run() -> io::Result<()> {
     let snapshot: Vec<Change> = serde_json::from_slice(&{ inheritance.zone }).unwrap_or_else(|_| file.load());
     snapshot.into_iter().for_each(|change| server.apply(change));
     server.check();
+    let output = pipe::Sender::from_owned_fd(io::stdout().as_fd().try_clone_to_owned()?)?;
     tokio::select! {
+        never = report_pressure(Arc::clone(&server.resolver), output) => match never {},
         never = server.follow(daemon, &listener, &file) => match never {},
         never = file.follow(&zone) => match never {},
         _ = terminate.recv() => {}
@@ -87,6 +89,13 @@ async fn run() -> io::Result<()> {
     drop(listener);
     let _unfinished = tokio::time::timeout(DRAIN_TIMEOUT, server.links.drain()).await;
     Ok(())
+}
+
+async fn report_pressure(resolver: Arc<Resolver>, mut daemon: pipe::Sender) -> Infallible {
+    loop {
+        let _daemon_has_exited = daemon.write_all(format!("{:?}\n", resolver.pressure()).as_bytes()).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
 }
 
 impl Server {

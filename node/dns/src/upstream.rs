@@ -14,13 +14,14 @@ use hickory_resolver::{Resolver, TokioResolver};
 use serde::{Deserialize, Serialize};
 
 use crate::message::Reply;
+use crate::pressure::CacheUsage;
 
 /// The timeout for all attempts together. Clients wait for 5 s.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout while the servers are unresponsive.
 const TIMEOUT_BROKEN: Duration = Duration::from_millis(300);
 /// The number of cached answers. A usual one takes about 500 bytes.
-const CACHE_LEN_MAX: u64 = 10_000;
+pub(crate) const CACHE_LEN_MAX: u64 = 10_000;
 /// The maximum cache TTL, for positive and for negative answers.
 const TTL_MAX: Duration = Duration::from_secs(3_600);
 const NEGATIVE_TTL_MAX: Duration = Duration::from_secs(30);
@@ -48,6 +49,7 @@ struct Group {
     resolver: Option<TokioResolver>,
     /// Whether the last query got no response.
     is_broken: Arc<AtomicBool>,
+    usage: CacheUsage,
 }
 
 impl Upstreams {
@@ -58,11 +60,19 @@ impl Upstreams {
         Self { default: Group::new(servers), stubs }
     }
 
+    pub(crate) fn pressure(&self) -> f64 {
+        self.stubs.iter().map(|(_, group)| group.usage.sweep()).fold(self.default.usage.sweep(), f64::max)
+    }
+
     /// Asks the servers of a name, or the cache. If they do not answer, the code is `ServFail`.
     pub(crate) async fn lookup(&self, name: &Name, kind: RecordType) -> Reply {
         let stub = self.stubs.iter().find(|(domain, _)| domain.zone_of(name));
         let group = stub.map_or(&self.default, |(_, group)| group);
         let reply = group.lookup(name, kind).await;
+        if let Some(ttl_s) = reply.answers.iter().chain(&reply.authorities).map(|record| record.ttl).min() {
+            let ttl_max = if reply.answers.is_empty() { NEGATIVE_TTL_MAX } else { TTL_MAX };
+            group.usage.record((name, kind), ttl_max.min(Duration::from_secs(ttl_s.into())));
+        }
         // Some servers fail for record types that they do not know. A client would treat that as a
         // failure of the whole name, and musl waits for 5 s.
         if kind == RecordType::AAAA
@@ -93,7 +103,7 @@ impl Group {
             })
         };
         let resolver = if servers.is_empty() { None } else { build(servers).ok() };
-        Self { resolver, is_broken: Arc::default() }
+        Self { resolver, is_broken: Arc::default(), usage: CacheUsage::default() }
     }
 
     async fn lookup(&self, name: &Name, kind: RecordType) -> Reply {

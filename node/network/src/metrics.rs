@@ -40,10 +40,13 @@ fn write_allocators(text: &mut String, inspector: &Inspector, pod_cidrs: &[IpNet
     let pods = inspector.endpoints()?;
     let pod_ips = pod_cidrs.iter().map(|range| {
         let used = pods.iter().filter(|pod| range.contains(&pod.address)).count();
-        (if range.addr().is_ipv4() { "pod_ipv4" } else { "pod_ipv6" }, used as f64 / range.hosts().size_hint().0 as f64)
+        // Unlike for IPv4, `hosts` includes the network address, which no pod gets.
+        let size = range.hosts().size_hint().0 - usize::from(range.addr().is_ipv6() && range.prefix_len() < 127);
+        (if range.addr().is_ipv4() { "pod_ipv4" } else { "pod_ipv6" }, used as f64 / size as f64)
     });
     let snat_ports = inspector.snat_ports()?.first().map_or(0.0, skep_bpf::SnatPorts::pressure);
-    write_pressure(text, pod_ips.chain([("snat_ports", snat_ports)]));
+    let buffers = skep_dns::cache_pressure().chain(inspector.buffer_pressure()?);
+    write_pressure(text, pod_ips.chain([("snat_ports", snat_ports)]).chain(buffers));
     Ok(())
 }
 

@@ -6,6 +6,7 @@
 mod objects;
 mod observe;
 mod outside;
+mod rings;
 mod round;
 mod traffic;
 
@@ -14,7 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::{Context as _, Result, ensure};
 use skep_bpf::Wrapping;
 use skep_testkit::Netns;
-use skep_testkit::fleet::Options;
+use skep_testkit::fleet::{Family, Options};
 
 use self::outside::{OUTSIDE, Outside};
 use crate::census::Census;
@@ -32,8 +33,8 @@ const SCALES: [u8; TIMES as usize] = [12, 36, 96];
 /// Maps that grow, with their first sizes.
 const GROWING: &str = "SVC=24,BACKENDS=16,MAGLEV=512,SOURCES=8,NAMES=32,IPCACHE=6,IDENTITIES=5,BLOCKS=8,POLICY=12";
 /// Maps that refuse entries.
-const REFUSING: &str = "ENDPOINTS=6,POD_NETNS=6,CONNECTIONS=8,TURNS=8,SVC_STATS=8,POLICY_HITS=8,ANNOUNCED=2,EGRESS=2,\
-    NODE_ADDRS=12,ROUTE_MTU=8,LINKS=3";
+const REFUSING: &str = "ENDPOINTS=12,POD_NETNS=6,CONNECTIONS=8,TURNS=8,SVC_STATS=8,POLICY_HITS=8,ANNOUNCED=2,EGRESS=2,\
+    NODE_ADDRS=16,ROUTE_MTU=8,LINKS=3";
 /// Maps that evict entries.
 const EVICTING: &str = "AFFINITY=64,UDP_ORIGIN=64,FRAGMENTS=64,RECENT=64,RESOLVED=64";
 /// Allowances for memory: the allocator's free lists, and the entries of a few connections.
@@ -48,7 +49,7 @@ struct Node<'a> {
     outside: Outside,
 }
 
-/// A cluster with one node, 6 pod addresses, 30 cluster IPs, 32 SNAT ports and 256 connections.
+/// One dual-stack node with room for 6 pods, 30 cluster IPs, 32 SNAT ports and 256 connections.
 pub(crate) fn options() -> Options {
     let node_args = [
         "--keep",
@@ -59,9 +60,19 @@ pub(crate) fn options() -> Options {
         &format!("--bpf-map-sizes={GROWING},{REFUSING},{EVICTING}"),
         &format!("--stub-domain=test={OUTSIDE}"),
     ];
-    let server_args = ["--node-cidr-mask-size-ipv4=29", "--ingress=false"].map(str::to_owned).into();
+    let server_args = ["--node-cidr-mask-size-ipv4=29", "--node-cidr-mask-size-ipv6=125", "--ingress=false"]
+        .map(str::to_owned)
+        .into();
     let node_args = node_args.map(str::to_owned).into();
-    Options { nodes: 1, node_args, server_args, service_prefix_len: 27, ..Options::default() }
+    Options {
+        nodes: 1,
+        node_args,
+        server_args,
+        service_prefix_len: 27,
+        pod_prefix_len_v6: 112,
+        family: Family::Dual,
+        ..Options::default()
+    }
 }
 
 pub(crate) fn soak(run: &Run) -> Result<()> {
@@ -75,6 +86,9 @@ pub(crate) fn soak(run: &Run) -> Result<()> {
     let (description, netns) = ("echo-1 to the outside, masqueraded".to_owned(), node.pod("echo-1")?);
     let target = SocketAddr::new(OUTSIDE.into(), PORT);
     routes.push(Route { description, netns, hooked_by: None, target, pod: node.address.to_string() });
+    let (description, netns) = ("echo-1 to echo-2 over IPv6".to_owned(), node.pod("echo-1")?);
+    let target = SocketAddr::new(node.pod_ipv6("echo-2")?.into(), PORT);
+    routes.push(Route { description, netns, hooked_by: None, target, pod: "echo-2".to_owned() });
     let idle = connections::open(run, &routes)?;
     let census = Census::take(run)?;
 
@@ -93,6 +107,11 @@ pub(crate) fn soak(run: &Run) -> Result<()> {
         ("node daemon (KiB)", daemon_kib, node.daemon_kib()?, DAEMON_SLACK_KIB),
     ] {
         run.tally().memory.push(Trend { name: name.to_owned(), early, late, limit: early + slack });
+    }
+    // This makes maps grow, so it follows the comparison of memory.
+    for round in 0..TIMES {
+        node.exceed_domain_limit(round)?;
+        census.check(run)?;
     }
     for (mut connection, route) in idle.into_iter().zip(&routes) {
         match connection.request(run) {
@@ -130,6 +149,23 @@ impl Node<'_> {
         self.check_isolation()?;
         kubectl(self.run, &["delete", "pods", "--namespace=churn", "--all", "--force", "--wait=false"])?;
         self.delete("nodes,services,endpointslices,networkpolicies")
+    }
+
+    /// The limit on peers keeps half of `DOMAINS` free for the next change. Beyond it, the largest
+    /// policy loses its names.
+    fn exceed_domain_limit(&self, round: u8) -> Result<()> {
+        let add = |name, rules| {
+            workload::apply_with(self.run, &[objects::domains(&format!("{name}{round}"), rules)], &["--server-side"])
+        };
+        let holds =
+            |rules: usize| anyhow::Ok(self.kernel()?.keys("DOMAINS")?.len() == rules * objects::LIST_LEN.pow(2));
+        add("a", 14)?;
+        add("b", 12)?;
+        self.observe("DOMAINS", || Ok(holds(26)? && self.pressure("DOMAINS")? > 0.49))?;
+        add("c", 1)?;
+        self.observe("limit on peers", || holds(13))?;
+        self.check_isolation()?;
+        self.delete("clusternetworkpolicies")
     }
 
     /// The policy of the lasting pods allows one port. Without it, another one would be refused.

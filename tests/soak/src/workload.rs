@@ -158,8 +158,12 @@ pub(crate) fn apply(run: &Run, objects: &[Value]) -> Result<()> {
 }
 
 pub(crate) fn apply_with(run: &Run, objects: &[Value], flags: &[&str]) -> Result<()> {
+    run.eventually("kubectl apply", || try_apply(run, objects, flags))
+}
+
+pub(crate) fn try_apply(run: &Run, objects: &[Value], flags: &[&str]) -> Result<()> {
     let path = run.fleet().log_path("faults").with_file_name("manifest.json");
     std::fs::write(&path, json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string())?;
     let apply = ["apply", "--validate=false", "-f", path.to_str().context("the path of the manifest")?];
-    run.eventually("kubectl apply", || kubectl(run, &[&apply, flags].concat())).map(drop)
+    kubectl(run, &[&apply, flags].concat()).map(drop)
 }

@@ -42,7 +42,8 @@ impl AllocationPools<'_> {
         let cidrs = IpNet::aggregate(&self.service_cidrs());
         let families = [("cluster_ipv4", false), ("cluster_ipv6", true)].into_iter().filter_map(|(name, is_v6)| {
             let own = cidrs.iter().filter(|cidr| cidr.addr().is_ipv6() == is_v6);
-            let size: f64 = own.map(|cidr| cidr.hosts().size_hint().0 as f64).sum();
+            // For IPv6, `hosts` includes the network address, which no Service gets.
+            let size: f64 = own.map(|cidr| cidr.hosts().size_hint().0 as f64 - f64::from(is_v6)).sum();
             let used = addresses.iter().filter(|address| address.key.contains(':') == is_v6).count();
             (size > 0.0).then(|| (name, used as f64 / size))
         });

@@ -2,10 +2,13 @@
 //! as they are in a Service's status.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Service};
+use kube::ResourceExt as _;
 use skep_informer::{Index, Informers};
 use skep_reconcile::WorkQueue;
+use skep_telemetry::{Component, Sample, labels, write_metric};
 
 use super::choose::{Choice, Holder, addresses, choose};
 use super::pool::LoadBalancerIPPool;
@@ -37,6 +40,23 @@ impl BareMetal {
         let nodes = Objects::<Node>::cluster(&context.informers);
         let nodes_by_address = nodes.informer().index("internal-address", internal_addresses);
         own.synced().await.then_some(Self { services, by_address, nodes, nodes_by_address, pools })
+    }
+
+    /// Exports the pressure of the pools until the result is dropped.
+    pub(super) fn export_metrics(&self) -> impl Send + use<> {
+        let caches = Arc::new((self.pools.clone(), self.by_address.clone(), self.nodes_by_address.clone()));
+        let weak = Arc::downgrade(&caches);
+        Component::ControllerManager.registry().add_source(move |text| {
+            let Some(caches) = weak.upgrade() else { return };
+            let (pools, services, nodes) = &*caches;
+            let used: Vec<_> = services.keys().iter().chain(&nodes.keys()).filter_map(|ip| ip.parse().ok()).collect();
+            let sample = |pool: Arc<LoadBalancerIPPool>| {
+                Sample::new(labels([("pool", &*pool.name_any())]), pool.pressure(&used))
+            };
+            let help = "Fraction of a LoadBalancerIPPool in use";
+            write_metric(text, "skep_load_balancer_pool_pressure", "gauge", help, pools.all().into_iter().map(sample));
+        });
+        caches
     }
 }
 

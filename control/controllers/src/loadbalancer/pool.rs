@@ -82,6 +82,17 @@ impl LoadBalancerIPPool {
         })
     }
 
+    /// The fraction of the pool's addresses that are among `used`, in the fuller address family.
+    pub(super) fn pressure(&self, used: &[IpAddr]) -> f64 {
+        let of_family = |is_v4: bool| {
+            let ranges = self.spec.addresses.iter().filter_map(|text| range(text));
+            let own = ranges.filter(|range| matches!(range, IpAddrRange::V4(_)) == is_v4);
+            let size: f64 = own.map(|range| range.size_hint().0 as f64).sum();
+            used.iter().filter(|ip| ip.is_ipv4() == is_v4 && self.contains(ip)).count() as f64 / size.max(1.0)
+        };
+        of_family(true).max(of_family(false)).min(1.0)
+    }
+
     /// Whether a Service may use the pool.
     pub(crate) fn is_for(&self, service: &Service) -> bool {
         let Spec { service_selector, namespaces, .. } = &self.spec;

@@ -26,10 +26,6 @@ pub enum Family {
 }
 
 impl Family {
-    pub(super) fn cluster_cidr(self) -> String {
-        self.join("10.42.0.0/16", "fd00:42::/48")
-    }
-
     pub(super) fn has_v4(self) -> bool {
         self != Self::Ipv6
     }
@@ -67,13 +63,22 @@ pub struct Options {
     /// its router has the address that ends in 254. The routers are on the bridge, and have routes
     /// to all hosts but to no pods.
     pub racks: bool,
-    /// The prefix length of the IPv4 range for cluster IPs.
+    /// The prefix length of the IPv4 range for cluster IPs. The IPv6 range has the same size.
     pub service_prefix_len: u8,
+    /// The prefix length of the IPv6 range for all pods.
+    pub pod_prefix_len_v6: u8,
 }
 
 impl Options {
+    pub(super) fn cluster_cidr(&self) -> String {
+        self.family.join("10.42.0.0/16", format!("fd00:42::/{}", self.pod_prefix_len_v6))
+    }
+
     pub(super) fn service_cidr(&self) -> String {
-        self.family.join(format!("10.96.0.0/{}", self.service_prefix_len), "fd00:96::/112")
+        self.family.join(
+            format!("10.96.0.0/{}", self.service_prefix_len),
+            format!("fd00:96::/{}", 96 + self.service_prefix_len),
+        )
     }
 }
 
@@ -90,6 +95,7 @@ impl Default for Options {
             disk_mib: None,
             racks: false,
             service_prefix_len: 16,
+            pod_prefix_len_v6: 48,
         }
     }
 }

@@ -8,6 +8,8 @@ use crate::workload::PORT;
 
 /// More ports than the small maps have entries.
 pub(super) const PORTS: Range<u16> = 1..13;
+/// The maximum length of the lists in a ClusterNetworkPolicy.
+pub(super) const LIST_LEN: usize = 25;
 
 pub(super) fn lasting() -> [Value; 2] {
     let account = json!({"name": "default", "namespace": "churn"});
@@ -68,6 +70,16 @@ pub(super) fn for_traffic() -> Vec<Value> {
     });
     all.push(object("policy.networking.k8s.io/v1alpha2", "ClusterNetworkPolicy", "names", names));
     all
+}
+
+/// A policy whose rules each have as many domain names as fit.
+pub(super) fn domains(name: &str, rules: usize) -> Value {
+    let names: Vec<_> = (0..rules * LIST_LEN.pow(2)).map(|n| format!("{name}-{n}.test")).collect();
+    let peers: Vec<_> = names.chunks(LIST_LEN).map(|names| json!({"domainNames": names})).collect();
+    let egress: Vec<_> = peers.chunks(LIST_LEN).map(|to| json!({"action": "Accept", "to": to})).collect();
+    let pods = json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "echo-3"}}});
+    let spec = json!({"tier": "Admin", "priority": 1, "subject": {"pods": pods}, "egress": egress});
+    object("policy.networking.k8s.io/v1alpha2", "ClusterNetworkPolicy", name, spec)
 }
 
 /// Load balancers whose addresses the node announces, one more than their pool has.

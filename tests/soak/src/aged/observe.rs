@@ -1,6 +1,6 @@
 //! Observes the ends of resources, in the daemons' metrics and in the node's maps.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -59,10 +59,14 @@ impl Node<'_> {
         self.observe(&format!("{counter:?}"), || Ok(has_wrapped(&self.kernel()?)?))
     }
 
-    /// The metric for the pressure of a map or an allocator.
+    /// The metric for the pressure of a resource.
     pub(super) fn pressure(&self, resource: &str) -> Result<f64> {
         let of_node = format!("/api/v1/nodes/{}/proxy/metrics", self.name);
-        let path = if matches!(resource, "cluster_ipv4" | "node_ports") { "/metrics" } else { &of_node };
+        let path = if matches!(resource, "cluster_ipv4" | "cluster_ipv6" | "node_ports" | "pool") {
+            "/metrics"
+        } else {
+            &of_node
+        };
         let (text, label) = (kubectl(self.run, &["get", "--raw", path])?, format!("=\"{resource}\"}} "));
         let sample = text.lines().filter(|line| line.contains("_pressure{")).find_map(|line| line.split_once(&label));
         Ok(sample.with_context(|| format!("no metric for {resource}"))?.1.parse()?)
@@ -92,6 +96,12 @@ impl Node<'_> {
 
     pub(super) fn pod_ip(&self, pod: &str) -> Result<IpAddr> {
         Ok(self.endpoint(pod)?.address)
+    }
+
+    pub(super) fn pod_ipv6(&self, pod: &str) -> Result<Ipv6Addr> {
+        let mut rows = self.kernel()?.endpoints()?.into_iter().filter(|row| row.pod.ends_with(pod));
+        let found = rows.find_map(|row| if let IpAddr::V6(address) = row.address { Some(address) } else { None });
+        found.with_context(|| format!("no IPv6 address of {pod}"))
     }
 
     /// The addresses and ports of a Service that have backends. Node ports come last.

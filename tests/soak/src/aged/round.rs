@@ -7,7 +7,7 @@ use serde_json::json;
 use skep_bpf::Wrapping;
 
 use super::{Node, objects};
-use crate::workload::{apply, kubectl};
+use crate::workload::{apply, kubectl, try_apply};
 
 const NODE_PORTS: u16 = 2_768;
 const CLUSTER_IPS: u16 = 30;
@@ -16,6 +16,7 @@ const PORTS_PER_SERVICE: u16 = 200;
 impl Node<'_> {
     pub(super) fn round(&self, round: u8) -> Result<()> {
         let counters = [Wrapping::PolicyGeneration, Wrapping::Writes, Wrapping::RowSerials].map(|it| self.age(it));
+        let clocks = [Wrapping::OutlierClock, Wrapping::HistoryClock].map(|it| self.age(it));
         apply(self.run, &objects::for_traffic())?;
         let pods = ["pod-1", "pod-2", "pod-3"].map(|name| objects::pod(name, self.name));
         self.fills(&["pod_ipv4", "ENDPOINTS", "POD_NETNS"], || apply(self.run, &pods))?;
@@ -29,7 +30,7 @@ impl Node<'_> {
         self.reuse_pod_address(round)?;
         self.fills(&["EGRESS"], || apply(self.run, &[objects::egress_address()]))?;
         self.delete("egressaddresses")?;
-        self.fills(&["ANNOUNCED"], || apply(self.run, &objects::announced()))?;
+        self.fills(&["ANNOUNCED", "pool"], || apply(self.run, &objects::announced()))?;
         self.observe("load balancer addresses", || {
             let listed = kubectl(self.run, &["get", "services", "--namespace=churn"])?;
             Ok(["198.18.0.1", "<pending>"].map(|text| listed.matches(text).count()) == [4, 1])
@@ -37,11 +38,12 @@ impl Node<'_> {
         self.fill_from_host("NODE_ADDRS", |verb, n| format!("address {verb} 192.0.2.{n}/32 dev eth0"))?;
         self.fill_from_host("ROUTE_MTU", |verb, n| format!("route {verb} 2001:db8:{n}::/48 dev eth0 mtu 1300"))?;
         self.fill_from_host("LINKS", |verb, n| format!("link {verb} extra{n} up type bridge"))?;
-        counters.into_iter().try_for_each(|counter| self.wraps(&counter?))?;
+        counters.into_iter().chain(clocks).try_for_each(|counter| self.wraps(&counter?))?;
         self.check_isolation()?;
         let ids = self.kernel()?.services()?.iter().map(|row| row.id).collect();
         self.delete("pods,services,networkpolicies,clusternetworkpolicies,l2announcements")?;
         self.reuse_rows(&ids)?;
+        self.fill_rings()?;
         self.fill_service_ranges()?;
         self.delete("services,endpointslices")
     }
@@ -54,6 +56,7 @@ impl Node<'_> {
     /// A pod finds no address, and then gets the address and the id of a deleted one.
     fn reuse_pod_address(&self, round: u8) -> Result<()> {
         let (name, former) = (format!("late-{round}"), self.endpoint("pod-3")?);
+        let earlier = [self.pod_ipv6("pod-1")?, self.pod_ipv6("pod-2")?, self.pod_ipv6("pod-3")?];
         apply(self.run, &[objects::pod(&name, self.name)])?;
         self.run.eventually("an Event about the full pod CIDR", || {
             let events = kubectl(self.run, &["events", "--namespace=churn", &format!("--for=pod/{name}")])?;
@@ -62,6 +65,9 @@ impl Node<'_> {
         })?;
         kubectl(self.run, &["delete", "pod", "--namespace=churn", "pod-3"])?;
         self.wait_for_pods()?;
+        // The IPv6 range has one more address, so it cannot fill. Each round passes its last one.
+        let has_last = earlier.into_iter().chain([self.pod_ipv6(&name)?]).any(|ip| ip.to_bits() % 8 == 7);
+        self.observe("pod_ipv6", || Ok(has_last && self.pressure("pod_ipv6")? >= 6.0 / 7.0))?;
         self.observe("endpoint ids", || {
             self.endpoint(&name).map(|it| (it.id, it.address) == (former.id, former.address))
         })
@@ -106,19 +112,27 @@ impl Node<'_> {
 
     /// Takes all node ports, and then all cluster IPs. One more Service must be refused.
     fn fill_service_ranges(&self) -> Result<()> {
-        for (range, size, kind, each) in
-            [("node_ports", NODE_PORTS, "NodePort", PORTS_PER_SERVICE), ("cluster_ipv4", CLUSTER_IPS, "ClusterIP", 1)]
-        {
-            let (free, lower) = (((1.0 - self.pressure(range)?) * f64::from(size)).round() as u16, kind.to_lowercase());
+        for (range, size, kind, family, each) in [
+            ("node_ports", NODE_PORTS, "NodePort", "IPv4", PORTS_PER_SERVICE),
+            ("cluster_ipv4", CLUSTER_IPS, "ClusterIP", "IPv4", 1),
+            ("cluster_ipv6", CLUSTER_IPS + 1, "ClusterIP", "IPv6", 1),
+        ] {
+            let free = ((1.0 - self.pressure(range)?) * f64::from(size)).round() as u16;
             let service = |at: u16| {
-                let mut service = objects::service(&format!("{lower}-{at}"), kind, "TCP", 1..each.min(free - at) + 1);
+                let name = format!("{kind}-{family}-{at}").to_lowercase();
+                let mut service = objects::service(&name, kind, "TCP", 1..(free - at).clamp(1, each) + 1);
                 // Nodes ignore the Service, so that their maps do not grow.
                 service["metadata"]["labels"]["service.kubernetes.io/service-proxy-name"] = json!("other");
+                service["spec"]["ipFamilies"] = json!([family]);
+                if (family, at) == ("IPv6", 0) {
+                    // The first address is only given on request.
+                    service["spec"]["clusterIP"] = json!("fd00:96::1");
+                }
                 service
             };
             let services: Vec<_> = (0..free).step_by(each.into()).map(service).collect();
             self.fills(&[range], || apply(self.run, &services))?;
-            let answer = format!("{:?}", kubectl(self.run, &["create", "service", &lower, "extra", "--tcp=1"]));
+            let answer = format!("{:?}", try_apply(self.run, &[service(free)], &[]));
             ensure!(answer.contains("is full"), "a Service beyond the last of {range}: {answer}");
         }
         Ok(())

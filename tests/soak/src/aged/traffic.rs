@@ -97,7 +97,7 @@ impl Node<'_> {
             ensure!(!misses_repeats(new_names(200))?, "the DNS cache loses answers although it has room");
             resolve(&socket, "unknown", new_names(DNS_CACHE_LEN))?;
         }
-        self.observe("DNS cache", || misses_repeats(new_names(200)))?;
+        self.observe("dns_external", || Ok(self.pressure("dns_external")? >= 1.0 && misses_repeats(new_names(200))?))?;
         // Each spelling is cached on its own, and these are a quarter more than fit.
         let spelling = |number: u32| {
             let letter = |(at, letter): (usize, char)| {
@@ -106,16 +106,24 @@ impl Node<'_> {
             "\x0akubernetes\x07default\x03svc\x07cluster\x05local".char_indices().map(letter).collect::<String>()
         };
         let names: BTreeSet<String> = (0..5 * ANSWER_CACHE_LEN).map(spelling).collect();
-        self.observe("DNS answer cache", || names.iter().try_for_each(|name| query(&socket, name)).map(|()| true))
+        let ask = |count| names.iter().take(count).try_for_each(|name| query(&socket, name));
+        self.fills(&["dns_cluster"], || ask(ANSWER_CACHE_LEN as usize))?;
+        ask(names.len())
     }
 
-    /// Overflows the buffer of a capture, and the table of fragments that wait for their first.
+    /// Overflows the maps of a capture, and the table of fragments that wait for their first.
     pub(super) fn fill_buffers(&self) -> Result<()> {
         let (kernel, host, target) = (self.kernel()?, self.host(), SocketAddr::new(OUTSIDE.into(), 9));
         let capture = kernel.capture(1_500, None)?;
+        let ends: Vec<_> = (0..=self.size("CAPTURE_FILTER")? as u16).map(|port| (OUTSIDE, port).into()).collect();
+        self.observe(
+            "CAPTURE_FILTER",
+            || Ok(capture.renew(&ends).is_err() && self.pressure("CAPTURE_FILTER")? >= 1.0),
+        )?;
         self.observe("PACKETS", || {
             capture.renew(&[target])?;
-            send(&host, Ipv4Addr::UNSPECIFIED, std::iter::repeat_n(target, 1_000), 1_400).map(|()| capture.lost() > 0)
+            send(&host, Ipv4Addr::UNSPECIFIED, std::iter::repeat_n(target, 1_000), 1_400)?;
+            Ok(capture.lost() > 0 && self.pressure("PACKETS")? > 0.99)
         })?;
         let IpAddr::V4(own) = self.address else { bail!("the node has no IPv4 address") };
         let holds = |ids: &[u16]| {
@@ -129,7 +137,8 @@ impl Node<'_> {
         };
         // A datagram with 64 fragments gets room for another one only by eviction.
         let others: Vec<u16> = (1..4_000).collect();
-        self.observe("held fragments", || host.enter(|| Ok(!holds(&[0; 200])? && holds(&others)? && holds(&[0])?))?)
+        let evicts = || anyhow::Ok(!holds(&[0; 200])? && holds(&others)? && holds(&[0])?);
+        self.observe("HELD_FRAGMENTS", || Ok(host.enter(evicts)?? && self.pressure("HELD_FRAGMENTS")? > 0.0))
     }
 }
 

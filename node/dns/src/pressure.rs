@@ -1,0 +1,65 @@
+//! How full the caches are. The server reports this to the daemon on its standard output.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, Hash};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::process::ChildStdout;
+
+use crate::upstream::CACHE_LEN_MAX;
+
+static LAST_REPORT: Mutex<Option<[f64; 2]>> = Mutex::new(None);
+
+/// Estimates the entries of a resolver's cache, which does not expose their number. Holds the time
+/// and the TTL of each answer, by the hash of its query.
+#[derive(Default)]
+pub(crate) struct CacheUsage(Mutex<HashMap<u64, (Instant, Duration)>>);
+
+impl CacheUsage {
+    pub(crate) fn record(&self, query: impl Hash, ttl: Duration) {
+        let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if (answers.len() as u64) < CACHE_LEN_MAX {
+            let hash = answers.hasher().hash_one(query);
+            answers.insert(hash, (Instant::now(), ttl));
+        }
+    }
+
+    /// Forgets the expired answers, and returns the fraction of the cache that the others take.
+    pub(crate) fn sweep(&self) -> f64 {
+        let (mut answers, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        answers.retain(|_, (at, ttl)| now - *at < *ttl);
+        answers.len() as f64 / CACHE_LEN_MAX as f64
+    }
+}
+
+/// How full each cache is, from 0 to 1. Empty until a server of this process has reported.
+pub fn cache_pressure() -> impl Iterator<Item = (&'static str, f64)> {
+    let report = *LAST_REPORT.lock().unwrap_or_else(PoisonError::into_inner);
+    ["dns_cluster", "dns_external"].into_iter().zip(report.into_iter().flatten())
+}
+
+pub(crate) async fn read_reports(server: ChildStdout) {
+    let mut lines = BufReader::new(server).lines();
+    while let Ok(Some(line)) = lines.next_line().await {
+        *LAST_REPORT.lock().unwrap_or_else(PoisonError::into_inner) = serde_json::from_str(&line).ok();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn distinct_unexpired_answers_count_up_to_the_size_of_the_cache() {
+        let usage = CacheUsage::default();
+        let entries_after = |queries: std::ops::Range<u64>, ttl| {
+            queries.for_each(|query| usage.record(query, ttl));
+            (usage.sweep() * CACHE_LEN_MAX as f64).round() as u64
+        };
+        assert_eq!(entries_after(0..9, Duration::ZERO), 0);
+        assert_eq!([0..2, 1..3].map(|queries| entries_after(queries, Duration::MAX)), [2, 3]);
+        assert_eq!(entries_after(0..CACHE_LEN_MAX + 1, Duration::MAX), CACHE_LEN_MAX);
+    }
+}
