@@ -18,6 +18,8 @@ use crate::workload::PORT;
 
 /// More than a map that evicts has entries.
 const FLOWS: u8 = 100;
+/// More fragments than the node can hold without eviction.
+const FRAGMENTS: u16 = 1_000;
 /// The size of the DNS server's cache of external names.
 const DNS_CACHE_LEN: u32 = 10_000;
 /// The same for its answers about the cluster.
@@ -126,19 +128,16 @@ impl Node<'_> {
             Ok(capture.lost() > 0 && self.pressure("PACKETS")? > 0.99)
         })?;
         let IpAddr::V4(own) = self.address else { bail!("the node has no IPv4 address") };
-        let holds = |ids: &[u16]| {
-            let (ifindex, before) = (nix::net::if_::if_nametoindex("eth0")?, self.drops("fragment")?);
-            for [high, low] in ids.iter().map(|id| id.to_be_bytes()) {
+        let holds_all = || {
+            let (ifindex, before) = (nix::net::if_::if_nametoindex("eth0")?, self.drops("fragment_held")?);
+            for [high, low] in (0..FRAGMENTS).map(u16::to_be_bytes) {
                 let header = [8, 0, 0x45, 0, 0, 28, high, low, 0, 1, 64, 17, 0, 0];
                 let mut frame = [&[0; 12][..], &header, &OUTSIDE.octets(), &own.octets(), &[0; 8]].concat();
                 kernel.test_run(&format!("host_ingress_{ifindex}"), &mut frame, ifindex)?;
             }
-            anyhow::Ok(self.drops("fragment")? == before)
+            anyhow::Ok(self.drops("fragment_held")? >= before + u64::from(FRAGMENTS))
         };
-        // A datagram with 64 fragments gets room for another one only by eviction.
-        let others: Vec<u16> = (1..4_000).collect();
-        let evicts = || anyhow::Ok(!holds(&[0; 200])? && holds(&others)? && holds(&[0])?);
-        self.observe("HELD_FRAGMENTS", || Ok(host.enter(evicts)?? && self.pressure("HELD_FRAGMENTS")? > 0.0))
+        self.observe("HELD_FRAGMENTS", || Ok(host.enter(holds_all)?? && self.pressure("HELD_FRAGMENTS")? > 0.0))
     }
 }
 
