@@ -49,10 +49,10 @@ pub fn write_metric(text: &mut String, name: &str, kind: &str, help: &str, sampl
     }
 }
 
-/// Writes how full allocators of addresses and ports are, each from 0 to 1.
+/// Writes how full ranges of addresses or ports, caches and buffers are, each from 0 to 1.
 pub fn write_pressure<'a>(text: &mut String, allocators: impl IntoIterator<Item = (&'a str, f64)>) {
     let samples = allocators.into_iter().map(|(name, used)| Sample::new(labels([("allocator", name)]), used));
-    write_metric(text, "skep_allocator_pressure", "gauge", "Fraction of a range of addresses or ports in use", samples);
+    write_metric(text, "skep_allocator_pressure", "gauge", "Fraction of a range, cache or buffer in use", samples);
 }
 
 /// One histogram of a metric: its labels, and the number of values up to each bound, in rising
