@@ -73,6 +73,10 @@ pub(crate) struct Cluster {
     /// Admission plugins to enable in addition to the default ones.
     #[arg(long, value_delimiter = ',', value_name = "PLUGIN,…", value_parser = [DENY_EXTERNAL_IPS])]
     enable_admission_plugins: Vec<String>,
+    /// CIDRs in which any user may give a Service external IPs. Other addresses require the
+    /// permission to use services/externalips.
+    #[arg(long, value_delimiter = ',', value_name = "CIDR,…")]
+    external_ip_cidrs: Vec<IpNet>,
     /// Path to an EncryptionConfiguration for encryption at rest, as in kube-apiserver. Reloaded on
     /// change [default: STATE_DIR/pki/encryption.yaml, which encrypts Secrets with a per-cluster
     /// key].
@@ -187,6 +191,7 @@ impl Cluster {
             encryption_config: self.encryption_provider_config.clone(),
             access: self.access.options(),
             deny_external_ips: self.enable_admission_plugins.iter().any(|plugin| plugin == DENY_EXTERNAL_IPS),
+            external_ip_cidrs: self.external_ip_cidrs.clone(),
             audit: self.audit.options(),
             names,
             scheduler_config: self.scheduler_config.clone(),

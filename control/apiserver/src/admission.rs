@@ -10,6 +10,7 @@ mod addresses;
 mod certificates;
 mod devices;
 mod dry_run;
+mod field_limits;
 mod grants;
 mod holders;
 mod ingress;
@@ -153,6 +154,7 @@ const VALIDATING: &[(&str, Validate)] = &[
     ("ClusterTrustBundleAttest", certificates::check_attest),
     ("CertificateSubjectRestriction", certificates::check_subject),
     ("PodResizeValidator", resize::check),
+    (field_limits::NAME, field_limits::check),
     (addresses::DENY_EXTERNAL_IPS, addresses::deny_external_ips),
     (addresses::NAME, addresses::check),
     (grants::NAME, grants::check),
@@ -180,6 +182,7 @@ pub(crate) struct Admission {
     storage_classes: Option<Served>,
     holders: Holders,
     pod_ranges: Vec<(IpNet, u8)>,
+    external_ip_cidrs: Vec<IpNet>,
     allocates_pod_cidrs: bool,
     quota_locks: quota::QuotaLocks,
     /// Names of the plugins that are turned off.
@@ -218,6 +221,7 @@ impl Admission {
             holders,
             allocates_pod_cidrs: options.allocates_pod_cidrs,
             pod_ranges: options.pod_ranges.clone(),
+            external_ip_cidrs: options.external_ip_cidrs.clone(),
             disabled,
             advisor: OnceLock::new(),
         }

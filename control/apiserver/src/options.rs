@@ -50,6 +50,8 @@ pub struct Options {
     pub disabled_admission: Vec<String>,
     /// Whether the admission plugin `DenyServiceExternalIPs` is on.
     pub deny_external_ips: bool,
+    /// The CIDRs in which Services may have external IPs without a permission.
+    pub external_ip_cidrs: Vec<IpNet>,
     /// The key that signs service account tokens, PKCS#8 in PEM. Without a key, tokens are invalid
     /// after a restart.
     pub service_account_key: Option<String>,
@@ -130,6 +132,7 @@ impl Options {
             proxy_identity: None,
             disabled_admission: Vec::new(),
             deny_external_ips: false,
+            external_ip_cidrs: Vec::new(),
             service_account_key: None,
             service_account_issuer: "https://kubernetes.default.svc.cluster.local".to_owned(),
             anonymous_auth: true,

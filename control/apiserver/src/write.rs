@@ -17,6 +17,7 @@ mod bounds;
 mod create;
 mod delete;
 mod managed_fields;
+mod precedence;
 mod update;
 
 pub(crate) use create::{create, ensure_namespace};
@@ -31,6 +32,7 @@ const ATTEMPTS_MAX: usize = 32;
 pub(crate) struct Writer {
     pub storage: Arc<Storage>,
     pub admission: Admission,
+    pub precedence: precedence::Precedence,
 }
 
 /// The field manager of a write, and the request that it belongs to.

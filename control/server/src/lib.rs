@@ -111,6 +111,8 @@ pub struct Options {
     pub access: AccessOptions,
     /// Whether the admission plugin `DenyServiceExternalIPs` is on.
     pub deny_external_ips: bool,
+    /// The CIDRs in which Services may have external IPs without a permission.
+    pub external_ip_cidrs: Vec<IpNet>,
     /// The audit log. `None` disables auditing.
     pub audit: Option<AuditOptions>,
     /// Additional names of the API server, for its certificate.
@@ -387,6 +389,7 @@ async fn start_api(
         pod_ranges: options.pod_ranges.iter().map(|range| range.parts()).collect(),
         allocates_pod_cidrs: !options.without.controllers.contains(&Controller::NodeIpam),
         deny_external_ips: options.deny_external_ips,
+        external_ip_cidrs: options.external_ip_cidrs.clone(),
         anonymous_auth: options.anonymous_auth,
         advertise: Some(options.advertise),
         identity: Some(identity.to_owned()),

@@ -15,7 +15,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use skep_registry::{FieldError, FieldErrorKind, Object, typed_ref};
 
-use super::holders::{Claims, parse_ip};
+use super::holders::{Claims, parse_ip, reported_addresses};
 use super::{Admission, Attributes};
 use crate::authz::Action;
 use crate::object::{Cached, Served};
@@ -25,10 +25,16 @@ pub(super) const NAME: &str = "AddressOwnership";
 pub(super) const DENY_EXTERNAL_IPS: &str = "DenyServiceExternalIPs";
 /// The user of the controllers, which open the ports of Ingresses at the nodes' addresses.
 const CONTROLLERS: &str = "system:kube-controller-manager";
+const EXTERNAL_IPS: &str = "spec.externalIPs";
+const HOW_TO_GRANT: &str = "an administrator can add the address to the servers' --external-ip-cidrs, or grant the verb \
+    \"use\" on the resource \"services/externalips\" with a ClusterRole and a ClusterRoleBinding";
 
 /// The InternalIPs that a node can report for itself. A status with more is refused.
 #[doc(alias = "limit")]
 const NODE_INTERNAL_IPS_MAX: usize = 4;
+/// The addresses of all types that a node can report for itself. A status with more is refused.
+#[doc(alias = "limit")]
+const NODE_ADDRESSES_MAX: usize = 32;
 /// Twice the node status interval. Nodes that have swapped addresses wait this long.
 const STATUS_AGE_MAX: SignedDuration = SignedDuration::from_mins(10);
 
@@ -46,7 +52,10 @@ pub(super) fn check(
         let held = old.and_then(typed_ref).map(Claims::of).unwrap_or_default();
         check_pod_cidrs(admission, node, &held)?;
         let (name, claims) = (&attributes.target.name, Claims::of(node));
-        check_node_addresses(admission, name, &claims, &held).and_then(|()| check_keys(admission, name, &claims, &held))
+        check_address_syntax(node, old.and_then(typed_ref))
+            .and_then(|()| check_node_addresses(admission, name, &claims, &held))
+            .and_then(|()| check_keys(admission, name, &claims, &held))
+            .and_then(|()| check_provider_id(admission, name, &claims, &held))
     } else {
         Ok(())
     };
@@ -91,7 +100,7 @@ fn check_service(
     old: Option<&Service>,
 ) -> Result<(), String> {
     let fields: [(_, fn(&Service) -> _); 2] =
-        [("spec.externalIPs", external_ips), ("status.loadBalancer.ingress", balancer_ips)];
+        [(EXTERNAL_IPS, external_ips), ("status.loadBalancer.ingress", balancer_ips)];
     for (field, addresses) in fields {
         let claimed = addresses(new);
         if claimed.is_empty() {
@@ -100,24 +109,36 @@ fn check_service(
         let wanted = ports(new);
         let held = old.filter(|old| wanted.is_subset(&ports(old))).map(addresses).unwrap_or_default();
         let (ranges, (servers, api_port)) = (cluster_ranges(admission), api_endpoints(admission));
+        let may_claim = may(admission, attributes, "use", ("services", "externalips"))
+            || field != EXTERNAL_IPS && may_write_status(admission, attributes, "services");
+        let may_use_machines = may(admission, attributes, "use", ("nodes", "addresses"));
+        let check_granted = |address: &IpAddr| {
+            let is_of_machine = servers.contains(address) || !admission.holders.nodes.holders(*address).is_empty();
+            match is_of_machine {
+                true if may_use_machines => Ok(()),
+                true => Err(format!(
+                    "{field}: {address} belongs to a node or a server; requires permission to use nodes/addresses"
+                )),
+                false if may_claim || admission.external_ip_cidrs.iter().any(|cidr| cidr.contains(address)) => Ok(()),
+                false => Err(format!("{field}: {address} is not allowed; {HOW_TO_GRANT}")),
+            }
+        };
+        if field == EXTERNAL_IPS
+            && attributes.request.subresource.is_empty()
+            && let Err(why) = claimed.intersection(&held).try_for_each(check_granted)
+        {
+            attributes.request.warnings.extend([format!("{why}. The Service keeps it, but you cannot add ports")]);
+        }
         for address in claimed.difference(&held) {
             check_outside(&ranges, field, *address)?;
             if servers.contains(address) && wanted.contains(&(api_port, "TCP")) {
                 return Err(format!("{field}: {address} with port {api_port} belongs to the API server"));
             }
             // An older Service would take precedence over the address's current holder.
-            if old.is_some()
-                && field == "spec.externalIPs"
-                && is_used_elsewhere(admission, attributes, *address, &wanted)
-            {
+            if old.is_some() && field == EXTERNAL_IPS && is_used_elsewhere(admission, attributes, *address, &wanted) {
                 return Err(format!("{field}: a Service in another namespace uses {address} with one of these ports"));
             }
-            let is_of_machine = servers.contains(address) || !admission.holders.nodes.holders(*address).is_empty();
-            if is_of_machine && !may(admission, attributes, "use", ("nodes", "addresses")) {
-                return Err(format!(
-                    "{field}: {address} belongs to a node or a server; requires permission to use nodes/addresses"
-                ));
-            }
+            check_granted(address)?;
         }
     }
     Ok(())
@@ -155,6 +176,40 @@ fn check_pod_cidrs(admission: &Admission, node: &Node, held: &Claims) -> Result<
     Err(ApiError::invalid("Node", "", node.metadata.name.as_deref().unwrap_or_default(), &[error]))
 }
 
+/// Checks the text of new addresses, so that none escapes the checks of parsed ones.
+fn check_address_syntax(new: &Node, old: Option<&Node>) -> Result<(), String> {
+    let (all, held) = (reported_addresses(new), old.map(reported_addresses).unwrap_or_default());
+    let internal = all.iter().filter(|(kind, _)| *kind == "InternalIP").count();
+    for (kind, text) in all.difference(&held) {
+        if all.len() > NODE_ADDRESSES_MAX || *kind == "InternalIP" && internal > NODE_INTERNAL_IPS_MAX {
+            return Err(format!(
+                "status.addresses: a node can report at most {NODE_INTERNAL_IPS_MAX} InternalIPs, and \
+                 {NODE_ADDRESSES_MAX} addresses in total"
+            ));
+        }
+        let is_unicast = |ip: IpAddr| ip == ip.to_canonical() && !ip.is_unspecified() && !ip.is_multicast();
+        if matches!(*kind, "InternalIP" | "ExternalIP") && !text.parse().is_ok_and(is_unicast) {
+            return Err(format!(
+                "status.addresses: the {kind} \"{text:.64}\" must be a unicast IP address, and not IPv4-mapped"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn is_ready(node: &Claims) -> bool {
+    node.ready_at.is_some_and(|at| Timestamp::now().duration_since(at) < STATUS_AGE_MAX)
+}
+
+/// A cloud gives a node the addresses of the instance that its provider ID names.
+fn check_provider_id(admission: &Admission, name: &str, new: &Claims, held: &Claims) -> Result<(), String> {
+    if new.provider_id.is_empty() || new.provider_id == held.provider_id {
+        return Ok(());
+    }
+    let holder = admission.holders.nodes.find_other(name, |of| of.provider_id == new.provider_id && is_ready(of));
+    holder.map_or(Ok(()), |other| Err(format!("spec.providerID: belongs to node {other:?}, which is ready")))
+}
+
 /// The address of a node that is not ready may have been given to another machine. With WireGuard,
 /// the address decides whose key gets a node's traffic, so it is free only once that Node is gone.
 fn check_node_addresses(admission: &Admission, name: &str, new: &Claims, held: &Claims) -> Result<(), String> {
@@ -164,10 +219,6 @@ fn check_node_addresses(admission: &Admission, name: &str, new: &Claims, held: &
         added.into_iter().try_for_each(|address| check_outside(&ranges, "status.addresses", *address))?;
     }
     for address in new.internal.iter().filter(|address| !held.internal.contains(address)) {
-        if new.internal.len() > NODE_INTERNAL_IPS_MAX {
-            return Err(format!("status.addresses: a node can report at most {NODE_INTERNAL_IPS_MAX} InternalIPs"));
-        }
-        let is_ready = |of: &Claims| of.ready_at.is_some_and(|at| Timestamp::now().duration_since(at) < STATUS_AGE_MAX);
         let holders = admission.holders.nodes.holders(*address).into_iter();
         for (other, of) in holders.filter(|(other, of)| other != name && of.internal.contains(address)) {
             let why = match (is_ready(&of), of.keys.is_empty()) {
@@ -183,8 +234,8 @@ fn check_node_addresses(admission: &Admission, name: &str, new: &Claims, held: &
 
 /// WireGuard has one peer for a key, so a copy would cut off the node that it belongs to.
 fn check_keys(admission: &Admission, name: &str, new: &Claims, held: &Claims) -> Result<(), String> {
-    let added = new.keys.iter().filter(|key| !held.keys.contains(key));
-    let holder = added.filter_map(|key| admission.holders.nodes.key_holder(key)).find(|other| other != name);
+    let mut added = new.keys.iter().filter(|key| !held.keys.contains(key));
+    let holder = added.find_map(|key| admission.holders.nodes.find_other(name, |of| of.keys.contains(key)));
     holder.map_or(Ok(()), |other| Err(format!("metadata.annotations: the WireGuard key belongs to node {other:?}")))
 }
 
@@ -197,11 +248,12 @@ fn pod_ips(pod: &Pod) -> impl Iterator<Item = &String> {
 fn check_pod(admission: &Admission, attributes: &Attributes<'_>, new: &Pod, old: Option<&Pod>) -> Result<(), String> {
     let is_new = |ip: &&String| old.is_none_or(|old| pod_ips(old).all(|held| held != *ip));
     let mut added = pod_ips(new).filter(is_new).peekable();
-    if added.peek().is_none() {
+    let removes = old.is_some_and(|old| pod_ips(old).any(|held| pod_ips(new).all(|ip| ip != held)));
+    if added.peek().is_none() && !removes {
         return Ok(());
     }
     let Some(node) = attributes.request.user.node() else {
-        let is_trusted = ["patch", "update"].iter().any(|verb| may(admission, attributes, verb, ("pods", "status")));
+        let is_trusted = may_write_status(admission, attributes, "pods");
         let why = "status.podIPs: only the pod's node and users who may write pods/status in all namespaces can set it";
         return if is_trusted { Ok(()) } else { Err(why.to_owned()) };
     };
@@ -228,6 +280,10 @@ fn check_pod(admission: &Admission, attributes: &Attributes<'_>, new: &Pod, old:
 fn may(admission: &Admission, attributes: &Attributes<'_>, verb: &str, (resource, subresource): (&str, &str)) -> bool {
     let action = Action::Resource { verb, group: "", resource, subresource, namespace: None, name: None };
     admission.authorizers.allows(&attributes.request.user, &action)
+}
+
+fn may_write_status(admission: &Admission, attributes: &Attributes<'_>, resource: &str) -> bool {
+    ["patch", "update"].iter().any(|verb| may(admission, attributes, verb, (resource, "status")))
 }
 
 fn check_outside(ranges: &[(IpNet, &str)], field: &str, address: IpAddr) -> Result<(), String> {

@@ -13,6 +13,9 @@ use skep_registry::Registry;
 use crate::cache::EventHandler;
 use crate::object::{Cached, Served};
 
+/// The annotation whose addresses a cloud's controller copies into a Node's status.
+const PROVIDED_IPS: &str = "alpha.kubernetes.io/provided-node-ip";
+
 /// The addresses that a Node claims. A Service sets only `addresses`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Claims {
@@ -23,6 +26,7 @@ pub(crate) struct Claims {
     pub pod_cidrs: Vec<IpNet>,
     /// Its public keys for WireGuard, also those in an invalid annotation.
     pub keys: Vec<String>,
+    pub provider_id: String,
     /// When the node last reported Ready. `None` if it is not ready.
     pub ready_at: Option<Timestamp>,
 }
@@ -40,23 +44,33 @@ impl Claims {
     }
 
     pub(crate) fn of(node: &Node) -> Self {
-        let listed = || node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+        let listed = reported_addresses(node);
         let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
         let cidrs = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
         let keys = WIREGUARD_KEYS.iter().filter_map(|slot| node.metadata.annotations.as_ref()?.get(*slot));
         Self {
             keys: keys.filter_map(|text| text.split(',').next()).map(str::to_owned).collect(),
-            addresses: listed().filter_map(|one| parse_ip(&one.address)).collect(),
-            internal: listed()
-                .filter(|one| one.type_ == "InternalIP")
-                .filter_map(|one| parse_ip(&one.address))
+            addresses: listed.iter().filter_map(|(_, text)| parse_ip(text)).collect(),
+            internal: listed
+                .iter()
+                .filter(|(kind, _)| *kind == "InternalIP")
+                .filter_map(|(_, text)| parse_ip(text))
                 .collect(),
+            provider_id: node.spec.as_ref().and_then(|spec| spec.provider_id.clone()).unwrap_or_default(),
             pod_cidrs: cidrs.filter_map(|cidr| cidr.parse().ok()).collect(),
             ready_at: conditions
                 .find(|condition| condition.type_ == "Ready" && condition.status == "True")
                 .map(|ready| ready.last_heartbeat_time.as_ref().map_or(Timestamp::MAX, |time| time.0)),
         }
     }
+}
+
+/// The type and text of each address that a Node has, or asks its cloud for.
+pub(super) fn reported_addresses(node: &Node) -> BTreeSet<(&str, &str)> {
+    let listed = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    let provided = node.metadata.annotations.iter().filter_map(|all| all.get(PROVIDED_IPS));
+    let provided = provided.flat_map(|list| list.split_terminator(',')).map(|text| ("InternalIP", text));
+    listed.map(|one| (one.type_.as_str(), one.address.as_str())).chain(provided).collect()
 }
 
 /// Parses an address as the datapath does, where `::ffff:192.0.2.1` is `192.0.2.1`.
@@ -109,9 +123,9 @@ impl Index {
         keys.filter_map(|key| Some((key.clone(), Arc::clone(tables.by_key.get(key)?)))).collect()
     }
 
-    /// The node that has a WireGuard key. Keys rarely change, so they have no index.
-    pub(crate) fn key_holder(&self, key: &String) -> Option<String> {
-        self.read().by_key.iter().find(|(_, claims)| claims.keys.contains(key)).map(|(name, _)| name.clone())
+    /// Searches all objects but `own`, for claims that change too rarely to need an index.
+    pub(crate) fn find_other(&self, own: &str, holds: impl Fn(&Claims) -> bool) -> Option<String> {
+        self.read().by_key.iter().find(|(key, claims)| *key != own && holds(claims)).map(|(key, _)| key.clone())
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Tables> {

@@ -72,7 +72,11 @@ async fn attempts(
 ) -> Result<Arc<Cached>, ApiError> {
     let mut refused = Vec::new();
     let mut failure = None;
-    for _ in 0..ATTEMPTS_MAX {
+    let mut _precedence = None;
+    for attempt in 0..ATTEMPTS_MAX {
+        if let Some(key) = change.replaces().map(Target::store_key) {
+            _precedence = writer.precedence.enter(&options.request.user, key, attempt > 0).await;
+        }
         // Other requests may just have created the namespace, or released a value.
         let current = match change.replaces() {
             Some(target) => Some(writer.storage.current(target).await?),
@@ -189,7 +193,7 @@ fn check(
     };
     let encoded = match deletes_during_update(target, new) {
         true => target.encode(false, new),
-        false => bounds::encode(target, current, new)?,
+        false => bounds::encode(attributes, part, current, new)?,
     };
     let mut errors = validate(target, part, new, old);
     for error in allocated.err().into_iter().flatten() {
@@ -262,6 +266,14 @@ fn validate(target: &Target, part: Part, new: &dyn Object, old: Option<&dyn Obje
         (Part::Other(part), Some(old)) => strategy.validate_part_update(part, new, old),
     };
     let mut errors = skep_registry::validate_metadata(new.meta(), target.served.scope, &**strategy);
+    if let Some(old) = old.filter(|_| part == Part::Status && !errors.is_empty()) {
+        // Stored metadata that is invalid must not block the status.
+        let [held, kept] =
+            [old, new].map(Object::meta).map(|it| (&it.labels, &it.annotations, &it.finalizers, &it.owner_references));
+        if held == kept {
+            errors.clear();
+        }
+    }
     errors.extend(old.iter().flat_map(|old| skep_registry::validate_metadata_update(new.meta(), old.meta())));
     errors.extend(specific);
     errors.dedup();

@@ -48,7 +48,9 @@ pub(crate) async fn delete(
         write_options.request.warnings.add(warning);
     }
     let request = &write_options.request;
-    for _ in 0..ATTEMPTS_MAX {
+    let mut _precedence = None;
+    for attempt in 0..ATTEMPTS_MAX {
+        _precedence = writer.precedence.enter(&request.user, target.store_key(), attempt > 0).await;
         let current = writer.storage.current(target).await?;
         let old = decoded(target, &current)?;
         check_preconditions(target, &current, &*old, options)?;

@@ -10,7 +10,7 @@ use crate::harness::Server;
 
 const JSON_PATCH: &str = "application/json-patch+json";
 const MERGE_PATCH: &str = "application/merge-patch+json";
-const OBJECT_BYTES_MAX: usize = (3 << 20) - (64 << 10);
+pub(crate) const OBJECT_BYTES_MAX: usize = (3 << 20) - (64 << 10);
 
 fn nested(levels: usize) -> Value {
     (0..levels).fold(json!(1), |inner, _| json!({"a": inner}))
@@ -165,5 +165,35 @@ async fn clients_cannot_invent_any_number_of_managers() {
         object["metadata"]["managedFields"] = (0..given).map(entry).collect();
         let (_, created) = server.json("POST", FOOS, &object).await;
         assert_eq!(created["metadata"]["managedFields"].as_array().map(Vec::len), Some(kept));
+    }
+}
+
+#[tokio::test]
+async fn streamed_fields_and_selectors_are_bounded() {
+    let server = Server::start().await;
+    // Each label takes 64 bytes.
+    let labels = |kib: usize| (0..kib * 16).map(|number| (format!("{number:058}"), "")).collect::<Value>();
+    let (containers, ports) = (json!([{"name": "c", "image": "i"}]), json!([{"port": 80}]));
+    let terms = json!([{"topologyKey": "zone", "labelSelector": {"matchLabels": labels(16)}}]);
+    let affinity = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}});
+    let (pods, services) = (("api", "pods"), ("api", "services"));
+    for ((group, plural), mut object, field) in [
+        (pods, json!({"metadata": {"labels": labels(64)}, "spec": {"containers": containers}}), "metadata.labels"),
+        (pods, json!({"spec": {"containers": containers, "affinity": affinity}}), "podAntiAffinity"),
+        (services, json!({"spec": {"ports": ports, "loadBalancerIP": "a".repeat(2047)}}), "spec.loadBalancerIP"),
+        (
+            ("apis/policy", "poddisruptionbudgets"),
+            json!({"spec": {"selector": {"matchLabels": labels(16)}}}),
+            "selector",
+        ),
+        (
+            ("apis/networking.k8s.io", "networkpolicies"),
+            json!({"spec": {"podSelector": {"matchLabels": labels(1024)}}}),
+            "spec",
+        ),
+    ] {
+        object["metadata"]["name"] = "a".into();
+        let (code, status) = server.json("POST", &format!("/{group}/v1/namespaces/default/{plural}"), &object).await;
+        assert!(code == 403 && message(&status).contains(&format!("{field}: has")), "{field}: {}", message(&status));
     }
 }

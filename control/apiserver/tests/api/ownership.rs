@@ -20,7 +20,14 @@ const MIRROR: &str = "kubernetes.io/config.mirror";
 /// A server with the ready nodes `a` and `b`, and the client of `a`.
 async fn start(deny_external_ips: bool) -> (Server, Client) {
     let pod_ranges = vec![("10.42.0.0/16".parse().unwrap(), 24)];
-    let server = Server::start_with(Options { pod_ranges, deny_external_ips, ..options(&["ServiceAccount"]) }).await;
+    let external_ip_cidrs = vec!["198.51.100.0/24".parse().unwrap()];
+    let server = Server::start_with(Options {
+        pod_ranges,
+        external_ip_cidrs,
+        deny_external_ips,
+        ..options(&["ServiceAccount"])
+    })
+    .await;
     for (name, number) in [("a", 1), ("b", 2)] {
         let status = json!({"addresses": [{"type": "InternalIP", "address": format!("192.0.2.1{number}")}],
             "conditions": [{"type": "Ready", "status": "True"}]});
@@ -132,9 +139,15 @@ async fn a_node_gets_tokens_only_for_the_audiences_of_its_pod() {
 async fn a_node_claims_no_address_of_others() {
     let (server, node) = start(false).await;
     let nodes = Api::<Node>::all(node.clone());
-    for (address, refusal) in
-        [("192.0.2.12", "node \"b\""), ("10.42.2.5", "pods"), ("::ffff:10.96.0.1", "cluster IPs"), ("192.0.2.99", "")]
-    {
+    for (address, refusal) in [
+        ("192.0.2.12", "node \"b\""),
+        ("10.42.2.5", "pods"),
+        ("10.96.0.1", "cluster IPs"),
+        ("::ffff:192.0.2.98", "IPv4-mapped"),
+        ("a.test", "unicast IP"),
+        ("ff02::1", "unicast IP"),
+        ("192.0.2.99", ""),
+    ] {
         let patch = Patch::Merge(json!({"status": {"addresses": [{"type": "InternalIP", "address": address}]}}));
         expect(&message(nodes.patch_status("a", &PatchParams::default(), &patch).await), refusal);
     }
@@ -200,6 +213,10 @@ async fn a_service_claims_no_address_of_the_cluster() {
         (&tenant, "192.0.2.11", 80, "nodes/addresses"),
         (&tenant, "192.0.2.1", 22, "nodes/addresses"),
         (&tenant, "198.51.100.1", 80, ""),
+        (&tenant, "203.0.113.1", 80, "services/externalips"),
+        (&tenant, "2001:db8::1", 80, "--external-ip-cidrs"),
+        (&tenant, "::ffff:198.51.100.1", 80, "IPv4-mapped"),
+        (&admin, "203.0.113.1", 80, ""),
     ] {
         expect(&create(api, service(ip, port)).await, refusal);
     }
@@ -217,6 +234,10 @@ async fn a_service_claims_no_address_of_the_cluster() {
     tenant.patch(&name, &params, &Patch::Merge(json!({"spec": {"type": "LoadBalancer"}}))).await.unwrap();
     let balancer = Patch::Merge(json!({"status": {"loadBalancer": {"ingress": [{"ip": "10.96.0.1"}]}}}));
     expect(&message(tenant.patch_status(&name, &params, &balancer).await), "the range of cluster IPs");
+    let balancer = Patch::Merge(json!({"status": {"loadBalancer": {"ingress": [{"ip": "203.0.113.2"}]}}}));
+    expect(&message(tenant.patch_status(&name, &params, &balancer).await), "services/externalips");
+    let controllers = Api::<Service>::default_namespaced(server.api.client("system:kube-controller-manager", &[]));
+    expect(&message(controllers.patch_status(&name, &params, &balancer).await), "");
 
     let (denying, _) = start(true).await;
     let services = Api::<Service>::default_namespaced(denying.client());
@@ -251,4 +272,74 @@ async fn only_a_selected_node_holds_an_address() {
     nodes.get("a").await.unwrap();
     expect(&create(&leases, lease("b")).await, "holderIdentity must be");
     expect(&create(&leases, lease("a")).await, "");
+}
+
+#[tokio::test]
+async fn a_stored_external_ip_stays_with_a_warning_until_it_is_granted() {
+    let (server, _) = start(false).await;
+    let (tenant, path) = (tenant(&server).await, "/api/v1/namespaces/default/services");
+    let (_, stored) = server.json("POST", path, &service("203.0.113.1", 80)).await;
+    let patch = async |patch: Value| {
+        let name = stored["metadata"]["name"].as_str().unwrap();
+        let request = kube::core::Request::new(path).patch(name, &PatchParams::default(), &Patch::Merge(patch));
+        let response = tenant.send(request.unwrap().map(Into::into)).await.unwrap();
+        (response.status().as_u16(), format!("{:?}", response.headers()).contains("services/externalips"))
+    };
+    let port = json!({"spec": {"ports": [{"port": 81}]}});
+    assert_eq!(patch(json!({"metadata": {"labels": {"a": "b"}}})).await, (200, true));
+    assert_eq!(patch(port.clone()).await, (403, false));
+    let role = json!({"metadata": {"name": "ips"},
+        "rules": [{"apiGroups": [""], "resources": ["services/externalips"], "verbs": ["use"]}]});
+    let binding = json!({"metadata": {"name": "ips"}, "subjects": [{"kind": "User", "name": "jane"}],
+        "roleRef": {"kind": "ClusterRole", "name": "ips"}});
+    for (plural, object) in [("clusterroles", role), ("clusterrolebindings", binding)] {
+        assert_eq!(server.json("POST", &format!("/apis/rbac.authorization.k8s.io/v1/{plural}"), &object).await.0, 201);
+    }
+    assert_eq!(patch(port).await, (200, false));
+}
+
+#[tokio::test]
+async fn a_node_claims_nothing_through_its_cloud() {
+    let (server, node) = start(false).await;
+    let (own, params) = (Api::<Node>::all(node), PatchParams::default());
+    let provider = |id: &str| json!({"spec": {"providerID": id}});
+    let provided = |ips: &str| json!({"metadata": {"annotations": {"alpha.kubernetes.io/provided-node-ip": ips}}});
+    Api::<Node>::all(server.client()).patch("b", &params, &Patch::Merge(provider("test://b"))).await.unwrap();
+    for (patch, refusal) in [
+        (provider("test://b"), "node \"b\""),
+        (provider("test://a"), ""),
+        (provided("192.0.2.12"), "node \"b\""),
+        (provided("fd00::1,fd00::2,fd00::3,fd00::4"), "at most 4"),
+        (provided("192.0.2.11,fd00::1,fd00::2,fd00::3"), ""),
+    ] {
+        expect(&message(own.patch("a", &params, &Patch::Merge(patch)).await), refusal);
+    }
+}
+
+#[tokio::test]
+async fn the_largest_pod_is_bound_and_gets_its_address() {
+    let (server, node) = start(false).await;
+    let scheduler = server.api.client("system:kube-scheduler", &[]);
+    let [tenant, node, scheduler] = [tenant(&server).await, node, scheduler].map(Api::<Pod>::default_namespaced);
+    let container = |bytes: usize| json!({"name": "c", "image": "i", "args": ["a".repeat(bytes)]});
+    let sized = |bytes| json!({"metadata": {"name": "p"}, "spec": {"containers": [container(bytes)]}});
+    expect(&create(&tenant, sized(2 << 20)).await, "without status");
+    expect(&create(&tenant, sized((2 << 20) - 2048)).await, "");
+    let (params, grown) = (PatchParams::default(), json!({"metadata": {"annotations": {"a": "a".repeat(2048)}}}));
+    expect(&message(tenant.patch("p", &params, &Patch::Merge(grown)).await), "without status");
+
+    // This tenant may write the status, and fills the rest with it.
+    let reset = Patch::Merge(json!({"metadata": {"managedFields": [{}]}}));
+    let len = serde_json::to_vec(&tenant.patch("p", &params, &reset).await.unwrap()).unwrap().len();
+    let status = async |api: &Api<Pod>, status| {
+        message(api.patch_status("p", &params, &Patch::Strategic(json!({"status": status}))).await)
+    };
+    let room = crate::bounds::OBJECT_BYTES_MAX - len;
+    expect(&status(&tenant, json!({"message": "a".repeat(room + 32)})).await, "too large");
+    expect(&status(&tenant, json!({"message": "a".repeat(room - 32)})).await, "");
+    let binding = json!({"metadata": {"name": "p"}, "target": {"name": "a"}});
+    expect(&message::<Value>(scheduler.create_subresource("binding", "p", &PostParams::default(), &binding).await), "");
+    expect(&status(&node, json!({"podIP": "10.42.1.5"})).await, "");
+    expect(&status(&tenant, json!({"podIP": null, "podIPs": null})).await, "only the pod's node");
+    expect(&message(node.evict("p", &Default::default()).await), "");
 }
