@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::ObjectReference;
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
+use kube::api::{DeleteParams, ObjectMeta, Patch, PatchParams, PostParams, Preconditions};
 use kube::core::{ClusterResourceScope, NamespaceResourceScope};
 use kube::{Api, Client, Resource};
 use serde::Serialize;
@@ -161,6 +161,24 @@ impl<K: Writable> Objects<K> {
         self.informer.list(namespace)
     }
 
+    /// Returns a function for event handlers that enqueues the objects that select another one of
+    /// their namespace. `selects` may read only its labels.
+    pub(crate) fn enqueuer_of_selecting<F: Fn(&K, &ObjectMeta) -> bool + Copy + Send + Sync + 'static>(
+        &self,
+        queue: &WorkQueue<ObjectKey>,
+        cause: &'static str,
+        selects: F,
+    ) -> impl Fn(&ObjectMeta) + Send + Sync + use<K, F> {
+        let (queue, index) = (queue.clone(), self.informer.index("namespace", |it| vec![namespace(it).to_owned()]));
+        move |changed| {
+            let (count, index) = (index.len(changed.namespace.as_deref().unwrap_or_default()), index.clone());
+            queue.add_selecting(changed, count, cause, move |changed| {
+                let all = index.get(changed.namespace.as_deref().unwrap_or_default());
+                all.iter().filter(|it| selects(it, changed)).map(|it| ObjectKey::of(it.as_ref())).collect()
+            });
+        }
+    }
+
     pub(crate) fn all(&self) -> Vec<Arc<K>> {
         self.informer.all()
     }
@@ -241,8 +259,13 @@ impl<K: Writable> Objects<K> {
 
     /// Sends a JSON merge patch of the status. Returns whether the object still exists.
     pub(crate) async fn merge_status(&self, object: &K, patch: &Value) -> Result<bool, Error> {
+        self.patch_status(object, Patch::Merge(patch)).await
+    }
+
+    /// Like [`Objects::merge_status`], for any type of patch.
+    pub(crate) async fn patch_status(&self, object: &K, patch: Patch<&Value>) -> Result<bool, Error> {
         let api = self.api(namespace(object));
-        let patched = api.patch_status(name(object), &PatchParams::default(), &Patch::Merge(patch)).await;
+        let patched = api.patch_status(name(object), &PatchParams::default(), &patch).await;
         unless_gone(self.record_answer("patch status of", object, patched)).map(|patched| patched.is_some())
     }
 

@@ -12,12 +12,12 @@ use skep_reconcile::WorkQueue;
 
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, Writable, name, namespace, uid};
-use crate::owner::{adopt_patch, controller_of, controller_reference, release_patch};
+use crate::owner::{adopt_patch, controller_of, controller_reference, owner_key, release_patch};
 
 /// A resource whose objects are controlled by others, e.g. pods.
 pub(crate) struct Owned<K> {
     pub(crate) objects: Objects<K>,
-    /// Indexed by controller UID. Orphans are indexed by namespace, and by each label.
+    /// Indexed by [`owner_key`]. Orphans are indexed by namespace, and by each label.
     by_controller: Index<K>,
 }
 
@@ -28,7 +28,7 @@ impl<K: Writable> Owned<K> {
     {
         let objects = Objects::namespaced(informers);
         let by_controller = objects.informer().index("controller", |object: &K| match controller_of(object.meta()) {
-            Some(owner) => vec![owner.uid.clone()],
+            Some(owner) => vec![owner_key(namespace(object), &owner.uid)],
             None => {
                 let labels = object.meta().labels.iter().flatten();
                 let by_label = labels.map(|label| orphans(namespace(object), Some(label)));
@@ -39,8 +39,8 @@ impl<K: Writable> Owned<K> {
     }
 
     /// The objects that the owner with this UID controls.
-    pub(crate) fn of(&self, uid: &str) -> Vec<Arc<K>> {
-        self.by_controller.get(uid)
+    pub(crate) fn of(&self, namespace: &str, uid: &str) -> Vec<Arc<K>> {
+        self.by_controller.get(&owner_key(namespace, uid))
     }
 
     /// The objects that `owner` controls, and those without a controller that its selector may
@@ -49,7 +49,7 @@ impl<K: Writable> Owned<K> {
         let labels = selector.match_labels.iter().flatten().map(Some);
         let keys = labels.chain([None]).map(|label| orphans(namespace(owner), label));
         let rarest = keys.min_by_key(|key| self.by_controller.len(key)).unwrap_or_default();
-        let mut candidates = self.of(uid(owner));
+        let mut candidates = self.of(namespace(owner), uid(owner));
         candidates.extend(self.by_controller.get(&rarest));
         candidates.sort_by(|a, b| name(a.as_ref()).cmp(name(b.as_ref())));
         candidates
@@ -64,7 +64,11 @@ impl<K: Writable> Owned<K> {
         queue: &WorkQueue<ObjectKey>,
         cause: &'static str,
     ) {
-        let (owners, queue) = (owners.clone(), queue.clone());
+        let enqueue_selecting = owners.enqueuer_of_selecting(queue, cause, move |owner, orphan| {
+            let selector = selector_of(owner);
+            !selector::is_empty(&selector) && selector::matches(&selector, orphan.labels.as_ref())
+        });
+        let queue = queue.clone();
         self.objects.informer().on_change(move |change| {
             for object in change.each() {
                 match controller_of(object.meta()) {
@@ -72,16 +76,7 @@ impl<K: Writable> Owned<K> {
                         queue.add(ObjectKey::new(namespace(object.as_ref()), &owner.name), cause);
                     }
                     Some(_) => {}
-                    None => {
-                        let labels = object.meta().labels.as_ref();
-                        let selects = |owner: &&Arc<O>| {
-                            let selector = selector_of(owner);
-                            !selector::is_empty(&selector) && selector::matches(&selector, labels)
-                        };
-                        for owner in owners.list(namespace(object.as_ref())).iter().filter(selects) {
-                            queue.add(ObjectKey::of(owner.as_ref()), cause);
-                        }
-                    }
+                    None => enqueue_selecting(object.meta()),
                 }
             }
         });
@@ -121,11 +116,36 @@ impl<K: Writable> Owned<K> {
     }
 }
 
-/// The index key for a namespace's orphans: those with a label, or all. It contains a slash, so it
-/// never equals a UID.
+/// The index key for a namespace's orphans: those with a label, or all. A slash follows the
+/// namespace, so it never equals an [`owner_key`].
 fn orphans(namespace: &str, label: Option<(&String, &String)>) -> String {
     match label {
         Some((label, value)) => format!("{namespace}/{label}={value}"),
         None => format!("{namespace}/"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::apps::v1::ReplicaSet;
+    use k8s_openapi::api::core::v1::Pod;
+    use serde_json::json;
+    use skep_codec::from_value;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_owner_reference_counts_only_in_its_namespace() {
+        let silent = |_| std::future::pending::<std::io::Result<http::Response<kube::client::Body>>>();
+        let informers = Informers::new(kube::Client::new(tower::service_fn(silent), "a"), Default::default());
+        let owned = Owned::<Pod>::new(&informers);
+        let set: ReplicaSet = from_value(json!({"metadata": {"namespace": "a", "uid": "u"}})).unwrap();
+        for name in ["a", "b"] {
+            let meta = json!({"namespace": name, "name": name, "uid": name, "resourceVersion": "1",
+                "ownerReferences": [controller_reference(&set)]});
+            owned.objects.informer().record(from_value(json!({"metadata": meta})).unwrap());
+        }
+        let found = owned.candidates(&set, &LabelSelector::default());
+        assert_eq!(found.iter().map(|pod| name(pod.as_ref())).collect::<Vec<_>>(), ["a"]);
     }
 }

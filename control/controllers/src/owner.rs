@@ -12,6 +12,12 @@ pub(crate) fn controller_of(meta: &ObjectMeta) -> Option<&OwnerReference> {
     meta.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))
 }
 
+/// The index key of an owner's dependents. Anybody can write an owner reference, so it counts only
+/// in its own namespace.
+pub(crate) fn owner_key(namespace: &str, uid: &str) -> String {
+    format!("{namespace}:{uid}")
+}
+
 /// Whether the owner with this UID controls the object.
 pub(crate) fn is_controlled_by(meta: &ObjectMeta, uid: &str) -> bool {
     controller_of(meta).is_some_and(|owner| owner.uid == uid)

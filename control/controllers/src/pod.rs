@@ -4,7 +4,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::Resource;
-use kube::api::DeleteParams;
+use kube::api::{DeleteParams, Patch};
 use serde_json::{Value, json};
 use skep_informer::Index;
 use skep_netmodel::REACHABLE;
@@ -98,25 +98,23 @@ pub(crate) fn by_claim(pods: &Objects<Pod>) -> Index<Pod> {
     })
 }
 
-/// A status patch that marks the pod as the target of a disruption, with the reason.
+/// A strategic merge patch that marks the pod as the target of a disruption, with the reason.
 pub(crate) fn disruption_patch(pod: &Pod, (reason, message): (&str, &str), now: Timestamp) -> Value {
-    let mut conditions = pod.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
-    conditions.retain(|condition| condition.type_ != "DisruptionTarget");
-    conditions.push(PodCondition {
+    let condition = PodCondition {
         type_: "DisruptionTarget".to_owned(),
         status: "True".to_owned(),
         reason: Some(reason.to_owned()),
         message: Some(message.to_owned()),
         last_transition_time: Some(Time(now)),
         ..PodCondition::default()
-    });
-    let version = &pod.metadata.resource_version;
-    json!({"metadata": {"uid": uid(pod), "resourceVersion": version}, "status": {"conditions": conditions}})
+    };
+    // With a resource version, the pod's owner could block this by updating the pod.
+    json!({"metadata": {"uid": uid(pod)}, "status": {"conditions": [condition]}})
 }
 
 /// Deletes a pod because of a taint. `why` is the reason and the message of its condition.
 pub(crate) async fn evict(pods: &Objects<Pod>, pod: &Pod, why: (&str, &str), now: Timestamp) -> Result<(), Error> {
-    pods.merge_status(pod, &disruption_patch(pod, why, now)).await?;
+    pods.patch_status(pod, Patch::Strategic(&disruption_patch(pod, why, now))).await?;
     pods.delete(pod, DeleteParams::default()).await
 }
 

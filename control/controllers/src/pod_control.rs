@@ -11,8 +11,8 @@ use skep_registry::pod_claims;
 
 use crate::context::{normal, warning};
 use crate::error::Error;
-use crate::objects::{Objects, Writable, name, uid};
-use crate::owner::controller_of;
+use crate::objects::{Objects, Writable, name, namespace, uid};
+use crate::owner::{controller_of, owner_key};
 use crate::pod::phase;
 
 /// Pending pods of one workload. At the limit its controller records `FailedCreate`, and creates
@@ -52,7 +52,7 @@ fn json_len(object: &impl Serialize) -> usize {
 /// Creates and deletes pods, and records events on their owner, like upstream's `PodControl`.
 pub(crate) struct PodControl {
     pods: Objects<Pod>,
-    /// Pending pods by the UID of their controller.
+    /// Pending pods by the [`owner_key`] of their controller.
     pending: Index<Pod>,
     pub(crate) recorder: Recorder,
 }
@@ -62,7 +62,7 @@ impl PodControl {
         let pods: Objects<Pod> = Objects::namespaced(informers);
         let pending = pods.informer().index("pending", |pod| {
             let owner = controller_of(&pod.metadata).filter(|_| phase(pod) == "Pending");
-            owner.map(|owner| owner.uid.clone()).into_iter().collect()
+            owner.map(|owner| owner_key(namespace(pod), &owner.uid)).into_iter().collect()
         });
         Self { pods, pending, recorder }
     }
@@ -71,7 +71,7 @@ impl PodControl {
     /// [`crate::pod::from_template`].
     pub(crate) async fn create<O: Writable>(&self, owner: &O, pods: &[&Pod]) -> Result<(), Error> {
         let Some(limit) = pods.first().map(|pod| pending_max(pod)) else { return Ok(()) };
-        let room = limit.saturating_sub(self.pending.len(uid(owner)));
+        let room = limit.saturating_sub(self.pending.len(&owner_key(namespace(owner), uid(owner))));
         if room == 0 {
             let message = format!(
                 "Not creating more pods until some have started: a workload may have {limit} pending pods of this size"

@@ -2,29 +2,31 @@
 //! pods that were deleted before they were bound, and the oldest terminated pods above a limit.
 //! Upstream: `pkg/controller/podgc`.
 
+use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
-use kube::api::DeleteParams;
+use kube::api::{DeleteParams, Patch};
 use kube::{Api, Client};
 use serde_json::json;
+use skep_fair::FairQueue;
 use skep_informer::Index;
-use skep_reconcile::{Reconciler, Requeue};
+use skep_reconcile::{Options, Reconciler, Requeue};
 use tracing::info;
 
 use crate::context::{Context, now};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, name};
+use crate::objects::{ObjectKey, Objects, name, namespace, uid};
 use crate::{node, pod};
 
 const PERIOD: Duration = Duration::from_secs(20);
 /// A node must be missing for this long before its pods are deleted.
 const QUARANTINE: Duration = Duration::from_secs(40);
-/// Terminated pods in the cluster, as upstream's `--terminated-pod-gc-threshold`. The oldest are
-/// deleted.
+/// Terminated pods in the cluster, as upstream's `--terminated-pod-gc-threshold`. The oldest of the
+/// namespaces that have the most are deleted.
 #[doc(alias = "limit")]
 const TERMINATED_PODS_MAX: usize = 12_500;
 /// The total size of the terminated pods in the cluster. The largest are deleted.
@@ -65,7 +67,8 @@ pub(crate) async fn run(context: Context) {
             keys.add(KEY, "Pod");
         }
     });
-    context.run(controller, queue).await;
+    // A pod that keeps failing must not lengthen the interval for all.
+    context.run_with(controller, queue, Options { backoff_max: PERIOD, ..context.reconcile.clone() }).await;
 }
 
 /// Whether none of the node's pods runs, and no kubelet will confirm their termination.
@@ -109,10 +112,15 @@ type Surplus = Vec<Arc<Pod>>;
 
 fn plan(observed: &Observed) -> Surplus {
     let mut ended = observed.ended.clone();
-    ended.sort_by_key(|pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0));
-    ended.truncate(ended.len().saturating_sub(TERMINATED_PODS_MAX));
-    ended.extend_from_slice(&observed.stranded);
-    ended
+    ended.sort_by_key(|pod| Reverse(pod.metadata.creation_timestamp.as_ref().map(|time| time.0)));
+    in_turns(&ended).skip(TERMINATED_PODS_MAX).chain(&observed.stranded).cloned().collect()
+}
+
+/// One pod of each namespace in turn.
+fn in_turns<'a>(pods: impl IntoIterator<Item = &'a Arc<Pod>>) -> impl Iterator<Item = &'a Arc<Pod>> {
+    let mut queue = FairQueue::default();
+    pods.into_iter().for_each(|pod| queue.push(namespace(pod.as_ref()), pod));
+    std::iter::from_fn(move || queue.pop().map(|(_turn, pod)| pod))
 }
 
 impl Reconciler for Controller {
@@ -160,31 +168,19 @@ impl Reconciler for Controller {
     }
 
     async fn apply(&self, _: &&'static str, observed: &Observed, surplus: &Surplus) -> Result<(), Error> {
-        let at_once = || DeleteParams::default().grace_period(0);
+        // One pod's failure must not keep the others.
+        let mut outcome = Ok(());
         // Not part of the plan, since they may not all fit into memory.
         for pod in self.leftovers.largest_beyond(ENDED, TERMINATED_BYTES_MAX) {
-            self.pods.delete(&pod, at_once()).await?;
+            outcome = outcome.and(self.delete(&pod, None).await);
         }
-        for pod in &observed.orphaned {
-            info!(pod = %ObjectKey::of(pod.as_ref()), "deleting a pod whose node is gone");
-            if !pod::is_terminal(pod) {
-                let why = ("DeletionByPodGC", "PodGC: node no longer exists");
-                let mut patch = pod::disruption_patch(pod, why, observed.now);
-                patch["status"]["phase"] = "Failed".into();
-                self.pods.merge_status(pod, &patch).await?;
-            }
-            self.pods.delete(pod, at_once()).await?;
+        let orphaned: HashSet<&str> = observed.orphaned.iter().map(|pod| uid(pod.as_ref())).collect();
+        let pods = Vec::from_iter(in_turns(observed.orphaned.iter().chain(surplus)));
+        for pod in pods {
+            let orphaned_at = orphaned.contains(uid(pod.as_ref())).then_some(observed.now);
+            outcome = outcome.and(self.delete(pod, orphaned_at).await);
         }
-        for pod in surplus {
-            if !pod::is_terminal(pod) {
-                // A finalizer may keep the pod. Its phase says that it will not run.
-                let meta = json!({"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version});
-                let patch = json!({"metadata": meta, "status": {"phase": "Failed"}});
-                self.pods.merge_status(pod, &patch).await?;
-            }
-            self.pods.delete(pod, at_once()).await?;
-        }
-        Ok(())
+        outcome
     }
 
     async fn report(
@@ -199,6 +195,22 @@ impl Reconciler for Controller {
 }
 
 impl Controller {
+    async fn delete(&self, pod: &Pod, orphaned_at: Option<Timestamp>) -> Result<(), Error> {
+        let mut patch = match orphaned_at {
+            Some(now) => {
+                info!(pod = %ObjectKey::of(pod), "deleting a pod whose node is gone");
+                pod::disruption_patch(pod, ("DeletionByPodGC", "PodGC: node no longer exists"), now)
+            }
+            None => json!({"metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version}}),
+        };
+        if !pod::is_terminal(pod) {
+            // A finalizer may keep the pod. Its phase says that it will not run.
+            patch["status"]["phase"] = "Failed".into();
+            self.pods.patch_status(pod, Patch::Strategic(&patch)).await?;
+        }
+        self.pods.delete(pod, DeleteParams::default().grace_period(0)).await
+    }
+
     /// The nodes that have been missing for long enough.
     fn quarantined(&self, missing: &HashSet<String>) -> Vec<String> {
         let mut since = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
@@ -245,10 +257,12 @@ mod tests {
         let mut ended = vec![pod("new", Some("here"), false, "Failed"); TERMINATED_PODS_MAX];
         let mut old = Pod::clone(&pod("old", Some("here"), false, "Failed"));
         old.metadata.creation_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
+        ended.push(Arc::new(old.clone()));
+        old.metadata.namespace = Some("other".to_owned());
         ended.push(Arc::new(old));
         let stranded = vec![pod("never", None, true, "Pending")];
         let surplus = plan(&Observed { orphaned: Vec::new(), stranded, ended, now: Timestamp::UNIX_EPOCH });
         let names: Vec<_> = surplus.iter().filter_map(|pod| pod.metadata.name.as_deref()).collect();
-        assert_eq!(names, ["old", "never"]);
+        assert_eq!(names, ["new", "old", "never"], "the other namespace keeps its only pod");
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, Service};
+use kube::api::ObjectMeta;
 use skep_informer::{Index, Informers};
 use skep_kubernetes::selector::matches_map;
 use skep_reconcile::WorkQueue;
@@ -21,10 +22,7 @@ pub(crate) struct PodsByLabel {
 impl PodsByLabel {
     pub(crate) fn new(informers: &Informers) -> Self {
         let pods: Objects<Pod> = Objects::namespaced(informers);
-        let by_label = pods.informer().index("label", |pod| {
-            let labels = pod.metadata.labels.iter().flatten();
-            labels.map(|(label, value)| key(namespace(pod), label, value)).collect()
-        });
+        let by_label = pods.informer().index("label", |pod| keys(&pod.metadata).collect());
         Self { pods, by_label }
     }
 
@@ -62,11 +60,12 @@ impl Selection {
     /// change.
     pub(crate) fn enqueue_on_change(&self, queue: &WorkQueue<ObjectKey>) {
         self.services.enqueue_on_change(queue, "Service");
-        let (selection, queue) = (self.clone(), queue.clone());
+        let (index, queue) = (self.by_selector.clone(), queue.clone());
         self.pods_by_label.pods.informer().on_change(move |change| {
             if endpoint_changed(change.old.as_ref(), change.new.as_ref()) {
-                for service in change.each().flat_map(|pod| selection.services_of(pod)) {
-                    queue.add(service, "Pod");
+                for pod in change.each().map(|pod| &pod.metadata) {
+                    let (count, index) = (keys(pod).map(|key| index.len(&key)).sum(), index.clone());
+                    queue.add_selecting(pod, count, "Pod", move |pod| services_of(&index, pod));
                 }
             }
         });
@@ -77,15 +76,17 @@ impl Selection {
         let Some(selector) = managed_selector(service) else { return Vec::new() };
         self.pods_by_label.matching(namespace(service), selector)
     }
+}
 
-    fn services_of(&self, pod: &Pod) -> Vec<ObjectKey> {
-        let labels = pod.metadata.labels.as_ref();
-        let pairs = labels.into_iter().flatten();
-        let candidates = pairs.flat_map(|(label, value)| self.by_selector.get(&key(namespace(pod), label, value)));
-        let selects =
-            |service: &Arc<Service>| managed_selector(service).is_some_and(|selector| matches_map(selector, labels));
-        candidates.filter(selects).map(|service| ObjectKey::of(service.as_ref())).collect()
-    }
+fn services_of(by_selector: &Index<Service>, pod: &ObjectMeta) -> Vec<ObjectKey> {
+    let candidates = keys(pod).flat_map(|key| by_selector.get(&key));
+    let selects =
+        |service: &Arc<Service>| managed_selector(service).is_some_and(|it| matches_map(it, pod.labels.as_ref()));
+    candidates.filter(selects).map(|service| ObjectKey::of(service.as_ref())).collect()
+}
+
+fn keys(pod: &ObjectMeta) -> impl Iterator<Item = String> {
+    pod.labels.iter().flatten().map(|(label, value)| key(pod.namespace.as_deref().unwrap_or_default(), label, value))
 }
 
 fn key(namespace: &str, label: &str, value: &str) -> String {

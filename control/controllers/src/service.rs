@@ -1,6 +1,7 @@
 //! Properties of Services and pods that all endpoint controllers use.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
@@ -80,12 +81,22 @@ pub(crate) fn weight(pod: &Pod) -> Option<u16> {
     skep_balancing::parse_weight(pod.metadata.annotations.as_ref()?.get(skep_balancing::WEIGHT)?).ok()
 }
 
-/// All addresses of a pod.
+/// Whether validation accepts an address in Endpoints and EndpointSlices. Nodes report addresses,
+/// and an invalid one would fail the write for all endpoints.
+pub(crate) fn is_endpoint_address(ip: IpAddr) -> bool {
+    let is_link_local = match ip {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    };
+    ip == ip.to_canonical() && !(is_link_local || ip.is_loopback() || ip.is_multicast() || ip.is_unspecified())
+}
+
+/// The addresses of a pod that an endpoint can have.
 pub(crate) fn addresses(pod: &Pod) -> impl Iterator<Item = &str> {
     let status = pod.status.as_ref();
     let several = status.and_then(|status| status.pod_ips.as_deref()).unwrap_or_default();
     let single = status.and_then(|status| status.pod_ip.as_deref()).filter(|_| several.is_empty());
-    several.iter().map(|ip| ip.ip.as_str()).chain(single).filter(|ip| !ip.is_empty())
+    several.iter().map(|ip| ip.ip.as_str()).chain(single).filter(|ip| ip.parse().is_ok_and(is_endpoint_address))
 }
 
 /// The pod's port for a port of the Service. `None` if the pod has no port with this name.

@@ -4,14 +4,18 @@
 //! failure), unschedulable (waits for an event that may help), gated (rejected by PreEnqueue) or in
 //! flight (in a scheduling cycle). An event visits only the pods that wait for its kind.
 
+mod ready;
+
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use skep_clock::InstantExt as _;
 use tokio::time::Instant;
 
+pub(crate) use self::ready::{NAMESPACE_WRITES_MAX, Slot};
+use self::ready::{Rank, Ready};
 use crate::framework::{ClusterEvent, EventKind, Plugin};
 use crate::pod_info::PodInfo;
 use crate::profile::{Point, Profile};
@@ -21,8 +25,6 @@ use crate::snapshot::Snapshot;
 const UNSCHEDULABLE_MAX: Duration = Duration::from_secs(300);
 
 type Uid = Arc<str>;
-/// PrioritySort: the higher priority first, then the earlier arrival.
-type Rank = (Reverse<i32>, u64);
 
 enum SubQueue {
     Active,
@@ -86,16 +88,13 @@ struct QueuedPod {
 }
 
 impl QueuedPod {
-    fn rank(&self) -> Rank {
-        (Reverse(self.pod.resources.priority), self.arrival)
-    }
-
-    /// The pod's key in [`SchedulingQueue::ready`].
-    fn ready_key(&self) -> Option<(bool, Rank)> {
+    /// The pod's rank, if it is in [`SchedulingQueue::ready`].
+    fn rank(&self) -> Option<Rank> {
+        let priority = Reverse(self.pod.resources.priority);
         match self.sub_queue {
             _ if self.is_held => None,
-            SubQueue::Active => Some((false, self.rank())),
-            SubQueue::Backoff { .. } if !self.has_error => Some((true, self.rank())),
+            SubQueue::Active => Some((false, priority)),
+            SubQueue::Backoff { .. } if !self.has_error => Some((true, priority)),
             _ => None,
         }
     }
@@ -121,7 +120,7 @@ pub(crate) struct SchedulingQueue {
     backoff: (Duration, Duration),
     pods: HashMap<Uid, QueuedPod>,
     /// The active pods, and then those that may end their backoff early.
-    ready: BTreeMap<(bool, Rank), Uid>,
+    ready: Ready,
     timers: BTreeSet<(Instant, Uid)>,
     waiting: HashMap<EventKind, HashSet<Uid>>,
     /// Numbers arrivals and events.
@@ -135,7 +134,7 @@ impl SchedulingQueue {
         Self {
             backoff: (backoff_first, backoff_max),
             pods: HashMap::new(),
-            ready: BTreeMap::new(),
+            ready: Ready::default(),
             timers: BTreeSet::new(),
             waiting: HashMap::new(),
             counter: 0,
@@ -181,18 +180,24 @@ impl SchedulingQueue {
     }
 
     /// Returns the next pod to schedule. It stays in flight until it is removed or put back.
-    pub(crate) fn pop(&mut self, now: Instant) -> Option<(PodInfo, Arc<Profile>)> {
+    /// Its slot must be returned to [`SchedulingQueue::finish`].
+    pub(crate) fn pop(&mut self, now: Instant) -> Option<(PodInfo, Arc<Profile>, Slot)> {
         while let Some((_, uid)) = self.timers.first().filter(|(due, _)| *due <= now).cloned() {
             self.change(&uid, |queued| queued.enqueue(now));
         }
-        let uid = Arc::clone(self.ready.first_key_value()?.1);
+        let (uid, slot) = self.ready.next()?;
         let since = self.counter;
         self.change(&uid, |queued| {
             queued.sub_queue = SubQueue::InFlight { since, has_changed: false };
             queued.attempts = queued.attempts.saturating_add(1);
             queued.first_attempt.get_or_insert(now);
-            (queued.pod.clone(), Arc::clone(&queued.profile))
+            (queued.pod.clone(), Arc::clone(&queued.profile), slot)
         })
+    }
+
+    /// Frees a slot, and charges its namespace the duration of the scheduling cycle.
+    pub(crate) fn finish(&mut self, slot: Slot, cost: Duration) {
+        self.ready.finish(slot, cost);
     }
 
     /// Requeues a pod that these plugins rejected. It waits for an event that may help, unless one
@@ -283,8 +288,8 @@ impl SchedulingQueue {
     fn take(&mut self, uid: &str) -> Option<QueuedPod> {
         let queued = self.pods.remove(uid)?;
         self.lengths[queued.sub_queue.index()] -= 1;
-        if let Some(key) = queued.ready_key() {
-            self.ready.remove(&key);
+        if let Some(rank) = queued.rank() {
+            self.ready.remove(rank, queued.pod.namespace(), queued.arrival);
         }
         if let Some(timer) = queued.timer() {
             self.timers.remove(&timer);
@@ -298,7 +303,9 @@ impl SchedulingQueue {
     fn put(&mut self, queued: QueuedPod) {
         let uid = Arc::clone(&queued.pod.resources.uid);
         self.lengths[queued.sub_queue.index()] += 1;
-        self.ready.extend(queued.ready_key().map(|key| (key, Arc::clone(&uid))));
+        if let Some(rank) = queued.rank() {
+            self.ready.insert(rank, queued.pod.namespace(), queued.arrival, Arc::clone(&uid));
+        }
         self.timers.extend(queued.timer());
         for kind in queued.sub_queue.kinds() {
             self.waiting.entry(*kind).or_default().insert(Arc::clone(&uid));

@@ -10,15 +10,16 @@ mod state;
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context;
 use k8s_openapi::api::core::v1::{EventSource, Pod};
 use kube::Client;
+use skep_fair::{FairPool, PoolLimits};
 use skep_informer::{Informer, Informers, Recorder};
 use skep_supervisor::{Panic, catch_future};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
@@ -32,13 +33,16 @@ use crate::plan::{FitError, Hints, ScheduleResult, plan, plan_extended, plan_fea
 use crate::plugins::default_plugins;
 use crate::pod_info::PodInfo;
 use crate::profile::{Point, Profile, Registration};
-use crate::queue::SchedulingQueue;
+use crate::queue::{NAMESPACE_WRITES_MAX, SchedulingQueue, Slot};
 use crate::snapshot::Snapshot;
 pub(crate) use event_handlers::{bound_to, is_terminal, nominated_to};
 use state::State;
 
-/// The maximum number of concurrent writes: bindings and failure reports.
-const WRITES_MAX: usize = 128;
+/// After a longer scheduling cycle the loop yields, so that bindings and event handlers run.
+const LONG_CYCLE: Duration = Duration::from_millis(2);
+/// A pod waits here at most once, which bounds the waiters.
+const RESUMED_WRITES: PoolLimits =
+    PoolLimits { permits: NAMESPACE_WRITES_MAX, tenant_permits: NAMESPACE_WRITES_MAX / 2, tenant_waiters: usize::MAX };
 
 /// Settings of the scheduler.
 #[derive(Clone)]
@@ -83,7 +87,8 @@ struct Shared {
     pods: Informer<Pod>,
     state: Mutex<State>,
     changed: Notify,
-    slots: Arc<Semaphore>,
+    /// The write permits of pods that gave up their slot to wait in Permit or PreBind.
+    resumed: FairPool,
     stop: CancellationToken,
 }
 
@@ -115,7 +120,22 @@ struct Turn {
     /// The number of the pod's attempts including this one, and the time of the first.
     attempts: (u32, Instant),
     /// The write permit. It is released while the attempt waits for anything but the API server.
-    slot: Option<OwnedSemaphorePermit>,
+    slot: Option<Arc<SlotGuard>>,
+}
+
+/// Returns a slot to the queue when both the scheduling cycle and the write have ended.
+struct SlotGuard {
+    shared: Arc<Shared>,
+    slot: Option<Slot>,
+    cycle_time: OnceLock<Duration>,
+}
+
+impl Drop for SlotGuard {
+    fn drop(&mut self) {
+        if let Some(slot) = self.slot.take() {
+            self.shared.change(|state| state.queue.finish(slot, self.cycle_time.take().unwrap_or_default()));
+        }
+    }
 }
 
 /// Why a scheduling cycle failed.
@@ -160,7 +180,7 @@ pub async fn run(
         pods: informers.get(),
         state: Mutex::new(State::new(queue)),
         changed: Notify::new(),
-        slots: Arc::new(Semaphore::new(WRITES_MAX)),
+        resumed: FairPool::new(RESUMED_WRITES),
         stop: stop.clone(),
         client,
         profiles,
@@ -173,14 +193,12 @@ pub async fn run(
 
 async fn schedule_all(shared: &Arc<Shared>) {
     let mut hints = Hints { start: 0, seed: RandomState::new().hash_one(()) };
-    // Wait for a free slot before taking a pod, so that the decision uses the latest state.
-    while let Ok(slot) = Arc::clone(&shared.slots).acquire_owned().await {
+    loop {
         let began = Instant::now();
         let (next, due, lengths) =
             shared.with(|State { queue, .. }| (queue.pop(began), queue.next_due(), queue.lengths()));
         metrics::set_pending(lengths);
-        let Some((pod, profile)) = next else {
-            drop(slot);
+        let Some((pod, profile, slot)) = next else {
             match due {
                 Some(due) => drop(tokio::time::timeout_at(due, shared.changed.notified()).await),
                 None => shared.changed.notified().await,
@@ -190,8 +208,14 @@ async fn schedule_all(shared: &Arc<Shared>) {
         let span = info_span!("schedule", pod = %format_args!("{}/{}", pod.namespace(), pod.name()));
         let state = CycleState::default();
         let attempts = shared.with(|State { queue, .. }| queue.attempts(pod.uid())).unwrap_or((1, began));
-        let turn = Turn { shared: Arc::clone(shared), state, profile, pod, began, attempts, slot: Some(slot) };
+        let guard = Arc::new(SlotGuard { shared: Arc::clone(shared), slot: Some(slot), cycle_time: OnceLock::new() });
+        let slot = Some(Arc::clone(&guard));
+        let turn = Turn { shared: Arc::clone(shared), state, profile, pod, began, attempts, slot };
         hints = hints.next(turn.schedule(hints).instrument(span).await);
+        match *guard.cycle_time.get_or_init(|| began.elapsed()) > LONG_CYCLE {
+            true => tokio::task::yield_now().await,
+            false => tokio::task::consume_budget().await,
+        }
     }
 }
 

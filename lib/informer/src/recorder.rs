@@ -2,6 +2,7 @@
 //! one, and similar events are combined.
 
 use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -10,6 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Client, Resource};
 use serde_json::json;
+use skep_fair::FairQueue;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -17,8 +19,11 @@ use tracing::debug;
 
 use crate::correlator::{Correlator, Fate};
 
-/// How many events may wait to be written.
+/// The Events of one component that wait to be written. Beyond this, a namespace that has 16
+/// waiting loses further ones. At four times as many, all do.
+#[doc(alias = "limit")]
 const QUEUE_LEN_MAX: usize = 1000;
+const CROWDED_NAMESPACE_LEN_MAX: usize = 16;
 /// How many written events are remembered.
 pub(crate) const KNOWN_LEN_MAX: usize = 4096;
 /// After this time, a repeated event is written as a new one.
@@ -42,7 +47,26 @@ pub enum EventType {
 /// Writes Events for one component. Clones share the queue.
 #[derive(Clone)]
 pub struct Recorder {
-    queue: mpsc::Sender<Emitted>,
+    queue: Queue,
+    /// Wakes the task that writes, which ends with the last clone.
+    wake: mpsc::Sender<()>,
+}
+
+#[derive(Clone, Default)]
+struct Queue(Arc<Mutex<FairQueue<Emitted>>>);
+
+impl Queue {
+    fn lock(&self) -> MutexGuard<'_, FairQueue<Emitted>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Events have a bounded size, so each counts the same.
+    fn pop(&self) -> Option<Emitted> {
+        let mut queue = self.lock();
+        let (turn, emitted) = queue.pop()?;
+        queue.finish(turn, Duration::ZERO);
+        Some(emitted)
+    }
 }
 
 struct Emitted {
@@ -72,9 +96,9 @@ impl Recorder {
 
     /// Like [`Recorder::spawn`], for a component that runs on every node, such as the kubelet.
     pub fn spawn_as(client: Client, source: EventSource, stop: CancellationToken) -> Self {
-        let (queue, receiver) = mpsc::channel(QUEUE_LEN_MAX);
-        tokio::spawn(write_all(client, source, receiver, stop));
-        Self { queue }
+        let (queue, (wake, woken)) = (Queue::default(), mpsc::channel(1));
+        tokio::spawn(write_all(client, source, queue.clone(), woken, stop));
+        Self { queue, wake }
     }
 
     /// Records an event about an object. It never blocks: when the queue is full, the event is
@@ -84,10 +108,13 @@ impl Recorder {
         if message.len() > MESSAGE_BYTES_MAX {
             message = format!("{} ...", prefix(&message, MESSAGE_BYTES_MAX - " ...".len()));
         }
-        let emitted = Emitted { kind, regarding, reason, message, at: Timestamp::now() };
-        if self.queue.try_send(emitted).is_err() {
-            debug!(reason, "event queue full; dropping event");
+        let (namespace, mut queue) = (regarding.namespace.clone().unwrap_or_default(), self.queue.lock());
+        let has_few = queue.len_of(&namespace) < CROWDED_NAMESPACE_LEN_MAX;
+        if queue.len() >= if has_few { 4 * QUEUE_LEN_MAX } else { QUEUE_LEN_MAX } {
+            return debug!(reason, namespace, "event queue full; dropping event");
         }
+        queue.push(&namespace, Emitted { kind, regarding, reason, message, at: Timestamp::now() });
+        let _already_woken = self.wake.try_send(());
     }
 }
 
@@ -105,15 +132,23 @@ pub fn reference<K: Resource<DynamicType = ()>>(object: &K) -> ObjectReference {
     }
 }
 
-async fn write_all(client: Client, source: EventSource, mut queue: mpsc::Receiver<Emitted>, stop: CancellationToken) {
+async fn write_all(
+    client: Client,
+    source: EventSource,
+    queue: Queue,
+    mut woken: mpsc::Receiver<()>,
+    stop: CancellationToken,
+) {
     let mut known: HashMap<FoldKey, Folded> = HashMap::new();
     let mut correlator = Correlator::default();
-    loop {
-        let emitted = tokio::select! {
-            () = stop.cancelled() => return,
-            emitted = queue.recv() => emitted,
+    while !stop.is_cancelled() {
+        tokio::task::consume_budget().await;
+        let Some(mut emitted) = queue.pop() else {
+            match stop.run_until_cancelled(woken.recv()).await.flatten() {
+                Some(()) => continue,
+                None => return,
+            }
         };
-        let Some(mut emitted) = emitted else { return };
         let Emitted { kind, regarding, reason, message, .. } = &emitted;
         let fate = correlator.correlate(regarding, *kind, reason, message, Instant::now());
         if fate == Fate::Dropped {
@@ -207,14 +242,25 @@ mod tests {
 
     #[test]
     fn the_longest_names_and_messages_give_valid_events() {
-        let (queue, mut emitted) = mpsc::channel(1);
+        let recorder = Recorder { queue: Queue::default(), wake: mpsc::channel(1).0 };
         let regarding = ObjectReference { name: Some("a".repeat(253)), ..ObjectReference::default() };
         for (bytes, is_truncated) in [(MESSAGE_BYTES_MAX, false), (MESSAGE_BYTES_MAX + 1, true)] {
-            Recorder { queue: queue.clone() }.event(EventType::Warning, regarding.clone(), "Test", "m".repeat(bytes));
-            let event = build(&EventSource::default(), &emitted.try_recv().unwrap());
+            recorder.event(EventType::Warning, regarding.clone(), "Test", "m".repeat(bytes));
+            let event = build(&EventSource::default(), &recorder.queue.pop().unwrap());
             let message = event.message.unwrap();
             assert_eq!((message.len(), message.ends_with("...")), (MESSAGE_BYTES_MAX, is_truncated));
             assert_eq!(event.metadata.name.unwrap().len(), 253);
         }
+    }
+
+    #[test]
+    fn a_namespace_that_fills_the_queue_neither_drops_nor_delays_other_events() {
+        let recorder = Recorder { queue: Queue::default(), wake: mpsc::channel(1).0 };
+        for namespace in std::iter::repeat_n("a", QUEUE_LEN_MAX + 1).chain(["b"]) {
+            let regarding = ObjectReference { namespace: Some(namespace.to_owned()), ..ObjectReference::default() };
+            recorder.event(EventType::Normal, regarding, "Test", namespace);
+        }
+        let order: String = std::iter::from_fn(|| recorder.queue.pop()).map(|event| event.message).collect();
+        assert!(order.starts_with("aba") && order.len() == QUEUE_LEN_MAX + 1);
     }
 }

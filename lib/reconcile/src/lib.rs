@@ -9,19 +9,20 @@
 //! * the controller gets only the key; the cause is only logged;
 //! * the queue holds each key at most once, and at most [`Options::queue_len_max`] keys of a
 //!   namespace; an overflow causes a resync of all [`Reconciler::keys`];
-//! * namespaces are served round-robin, so the keys of one do not delay those of another;
+//! * namespaces get equal time, and one cannot occupy all of several workers;
 //! * a failed key is retried after a delay that doubles from [`Options::backoff_min`] to
 //!   [`Options::backoff_max`]. After a panic or a timeout it is set aside: changes do not cut the
 //!   delay short.
 //!
 //! Tasks: [`run`] dispatches keys and spawns a task for each reconcile, at most
-//! [`Options::workers`] at once. When its token is cancelled, it waits for them or aborts them, and
-//! ends.
+//! [`Options::workers`] at once for a namespace. When its token is cancelled, it waits for them or
+//! aborts them, and ends. [`WorkQueue::add_selecting`] spawns a task for a large search.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
 mod metrics;
+mod offload;
 mod options;
 mod reconciler;
 mod run;

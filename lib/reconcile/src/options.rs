@@ -5,7 +5,8 @@ use std::time::Duration;
 /// Settings of a control loop. The defaults are those of kube-controller-manager.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How many reconciles may run at once.
+    /// How many reconciles of one namespace may run at once. All together may run twice as many,
+    /// except that 1 means one at a time.
     pub workers: usize,
     /// How many keys of one namespace may be queued. An overflow causes a resync.
     pub queue_len_max: usize,
@@ -36,6 +37,11 @@ impl Default for Options {
 }
 
 impl Options {
+    /// How many reconciles of all namespaces may run at once.
+    pub(crate) fn workers_total(&self) -> usize {
+        if self.workers > 1 { self.workers.saturating_mul(2) } else { 1 }
+    }
+
     /// The delay after this number of failures in a row.
     pub(crate) fn backoff(&self, failures: u32) -> Duration {
         let doubled =

@@ -13,8 +13,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, info_span, warn};
 
 use crate::metrics::{METRICS, Outcome, count, queue_labels};
+use crate::offload::Offload;
 use crate::options::Options;
-use crate::reconciler::{ReconcileError as _, Reconciler, Requeue};
+use crate::reconciler::{Key as _, ReconcileError as _, Reconciler, Requeue};
 use crate::work_queue::WorkQueue;
 
 /// Consecutive failed reconciles of an object. From this number on, the object gets
@@ -42,7 +43,8 @@ pub async fn run<R: Reconciler>(
 ) {
     queue.resync();
     let (tasks, running, on_failing) = (JoinSet::new(), HashMap::new(), Box::new(on_failing));
-    let mut dispatcher = Dispatcher { reconciler, queue, options, on_failing, tasks, running };
+    let mut dispatcher =
+        Dispatcher { reconciler, queue, options, on_failing, tasks, running, offload: Offload::default() };
     dispatcher.run(&stop).await;
     dispatcher.drain().await;
 }
@@ -54,6 +56,7 @@ struct Dispatcher<R: Reconciler> {
     on_failing: Box<dyn Fn(ObjectReference, String) + Send>,
     tasks: JoinSet<Result<Requeue, Failure>>,
     running: HashMap<Id, R::Key>,
+    offload: Offload,
 }
 
 /// Why a reconcile failed, with the message for its object's Event.
@@ -90,7 +93,7 @@ impl<R: Reconciler> Dispatcher<R> {
             let keys = self.reconciler.keys();
             self.queue.with(|state| state.set_backlog(keys, Instant::now()));
         }
-        while self.tasks.len() < self.options.workers.max(1) {
+        while self.tasks.len() < self.options.workers_total() {
             let Some((key, cause, added)) = self.queue.with(|state| state.next(Instant::now())) else { break };
             METRICS.waited.get_or_create(&queue_labels(self.queue.name())).observe(added.elapsed().as_secs_f64());
             self.spawn(key, cause);
@@ -106,10 +109,11 @@ impl<R: Reconciler> Dispatcher<R> {
         let span = info_span!("reconcile", kind, key = %key, cause, generation = tracing::field::Empty);
         let reconciler = Arc::clone(&self.reconciler);
         let task_key = key.clone();
-        let deadline = self.options.deadline;
+        let (deadline, offload) = (self.options.deadline, self.offload.clone());
         let task = async move {
             let began = Instant::now();
-            let result = tokio::time::timeout(deadline, reconcile(&*reconciler, &task_key)).await;
+            let work = std::pin::pin!(reconcile(&*reconciler, &task_key));
+            let result = tokio::time::timeout(deadline, offload.run(task_key.namespace(), work)).await;
             METRICS.duration.get_or_create(&queue_labels(kind)).observe(began.elapsed().as_secs_f64());
             match result {
                 Ok(Ok(next)) => Ok(next),
@@ -163,7 +167,7 @@ impl<R: Reconciler> Dispatcher<R> {
             }
         };
         count(kind, outcome);
-        self.queue.with(|state| state.done(&key));
+        self.queue.with(|state| state.done(&key, now));
     }
 
     /// Queues the key after its backoff. Returns the number of consecutive failures.

@@ -2,8 +2,10 @@
 //! and no clock; the time is an argument.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap, HashSet, VecDeque};
+use std::collections::{BinaryHeap, HashMap, HashSet};
+use std::time::Duration;
 
+use skep_fair::{FairQueue, Turn};
 use tokio::time::Instant;
 
 use crate::reconciler::Key;
@@ -24,11 +26,9 @@ enum KeyState {
 pub(crate) struct State<K> {
     len_max: usize,
     keys: HashMap<K, KeyState>,
-    /// The queued keys of each namespace that has some.
-    waiting: HashMap<String, VecDeque<K>>,
-    waiting_len: usize,
-    /// The keys of `waiting`, in the order of their turns.
-    turns: VecDeque<String>,
+    waiting: FairQueue<K>,
+    /// The turn of each key that is being processed, and when it began.
+    turns: HashMap<K, (Turn, Instant)>,
     turns_since_resync: u8,
     /// When a delayed key is due. `timers` may also hold outdated entries.
     due: HashMap<K, (Instant, u64, Cause)>,
@@ -41,18 +41,20 @@ pub(crate) struct State<K> {
     /// Keys that only their timer requeues.
     set_aside: HashSet<K>,
     /// Keys of a resync that still have to be processed, and when it began.
-    backlog: Vec<(K, Instant)>,
+    backlog: FairQueue<(K, Instant)>,
+    /// The backlog's turns of the keys that it has queued, so that it queues only a few at a time.
+    backlog_turns: HashMap<K, Turn>,
     resync: bool,
 }
 
 impl<K: Key> State<K> {
-    pub(crate) fn new(len_max: usize) -> Self {
+    /// Both limits are for one namespace.
+    pub(crate) fn new(len_max: usize, workers: usize) -> Self {
         Self {
             len_max,
             keys: HashMap::new(),
-            waiting: HashMap::new(),
-            waiting_len: 0,
-            turns: VecDeque::new(),
+            waiting: FairQueue::new(workers),
+            turns: HashMap::new(),
             turns_since_resync: 0,
             due: HashMap::new(),
             timers: BinaryHeap::new(),
@@ -61,7 +63,8 @@ impl<K: Key> State<K> {
             failures: HashMap::new(),
             failing: HashSet::new(),
             set_aside: HashSet::new(),
-            backlog: Vec::new(),
+            backlog: FairQueue::new(workers),
+            backlog_turns: HashMap::new(),
             resync: false,
         }
     }
@@ -71,20 +74,13 @@ impl<K: Key> State<K> {
             Some(KeyState::Queued(..) | KeyState::ProcessingAndDirty(..)) => {}
             Some(state @ KeyState::Processing) => *state = KeyState::ProcessingAndDirty(cause, now),
             None if self.set_aside.contains(&key) => {}
+            None if self.waiting.len_of(key.namespace()) >= self.len_max => self.request_resync(),
             None => self.enqueue(key, cause, now),
         }
     }
 
     fn enqueue(&mut self, key: K, cause: Cause, now: Instant) {
-        match self.waiting.get_mut(key.namespace()) {
-            Some(keys) if keys.len() >= self.len_max => return self.request_resync(),
-            Some(keys) => keys.push_back(key.clone()),
-            None => {
-                self.turns.push_back(key.namespace().to_owned());
-                self.waiting.insert(key.namespace().to_owned(), [key.clone()].into());
-            }
-        }
-        self.waiting_len += 1;
+        self.waiting.push(key.namespace(), key.clone());
         self.keys.insert(key, KeyState::Queued(cause, now));
     }
 
@@ -117,11 +113,11 @@ impl<K: Key> State<K> {
 
     /// Whether a resync is due now. The previous one must be finished first.
     pub(crate) fn take_resync(&mut self) -> bool {
-        self.resync && self.backlog.is_empty() && self.waiting_len < self.len_max && std::mem::take(&mut self.resync)
+        self.resync && self.backlog.is_empty() && self.waiting.len() < self.len_max && std::mem::take(&mut self.resync)
     }
 
     pub(crate) fn set_backlog(&mut self, keys: Vec<K>, now: Instant) {
-        self.backlog = keys.into_iter().map(|key| (key, now)).collect();
+        keys.iter().rev().for_each(|key| self.backlog.push(key.namespace(), (key.clone(), now)));
     }
 
     /// The next key to process, and when it was added. Queued keys have priority over those of a
@@ -129,38 +125,34 @@ impl<K: Key> State<K> {
     pub(crate) fn next(&mut self, now: Instant) -> Option<(K, Cause, Instant)> {
         self.promote(now);
         self.turns_since_resync = (self.turns_since_resync + 1) % RESYNC_TURNS;
-        match self.turns_since_resync {
-            0 => self.next_of_resync().or_else(|| self.next_queued(now)),
-            _ => self.next_queued(now).or_else(|| self.next_of_resync()),
+        if self.turns_since_resync == 0 {
+            self.enqueue_from_backlog();
         }
-    }
-
-    fn next_queued(&mut self, now: Instant) -> Option<(K, Cause, Instant)> {
-        let namespace = self.turns.pop_front()?;
-        let keys = self.waiting.get_mut(&namespace)?;
-        let key = keys.pop_front()?;
-        if keys.is_empty() {
-            self.waiting.remove(&namespace);
-        } else {
-            self.turns.push_back(namespace);
-        }
-        self.waiting_len -= 1;
+        let (turn, key) = loop {
+            match self.waiting.pop() {
+                Some(next) => break next,
+                None => self.enqueue_from_backlog()?,
+            }
+        };
+        self.turns.insert(key.clone(), (turn, now));
         match self.keys.insert(key.clone(), KeyState::Processing) {
             Some(KeyState::Queued(cause, added)) => Some((key, cause, added)),
             _ => Some((key, "unknown", now)),
         }
     }
 
-    fn next_of_resync(&mut self) -> Option<(K, Cause, Instant)> {
-        while let Some((key, added)) = self.backlog.pop() {
-            if self.keys.contains_key(&key) || self.set_aside.contains(&key) {
-                self.add(key, "resync", added);
-            } else {
-                self.keys.insert(key.clone(), KeyState::Processing);
-                return Some((key, "resync", added));
+    /// Queues one key of the resync. `None` if none can be queued now.
+    fn enqueue_from_backlog(&mut self) -> Option<()> {
+        loop {
+            let (turn, (key, added)) = self.backlog.pop()?;
+            if !self.keys.contains_key(&key) && !self.set_aside.contains(&key) {
+                self.backlog_turns.insert(key.clone(), turn);
+                self.enqueue(key, "resync", added);
+                return Some(());
             }
+            self.backlog.finish(turn, Duration::ZERO);
+            self.add(key, "resync", added);
         }
-        None
     }
 
     fn promote(&mut self, now: Instant) {
@@ -183,8 +175,12 @@ impl<K: Key> State<K> {
         self.timers.peek().map(|Reverse((at, _))| *at)
     }
 
-    /// Marks the key as processed.
-    pub(crate) fn done(&mut self, key: &K) {
+    /// Marks the key as processed, and charges its namespace the time.
+    pub(crate) fn done(&mut self, key: &K, now: Instant) {
+        if let Some((turn, began)) = self.turns.remove(key) {
+            self.waiting.finish(turn, now - began);
+            self.backlog_turns.remove(key).into_iter().for_each(|turn| self.backlog.finish(turn, now - began));
+        }
         if let Some(KeyState::ProcessingAndDirty(cause, added)) = self.keys.remove(key) {
             self.add(key.clone(), cause, added);
         }
@@ -214,18 +210,16 @@ impl<K: Key> State<K> {
 
     /// How many keys wait for a worker.
     pub(crate) fn depth(&self) -> usize {
-        self.waiting_len + self.backlog.len()
+        self.waiting.len() + self.backlog.len()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn state(len_max: usize) -> (State<&'static str>, Instant) {
-        (State::new(len_max), Instant::now())
+        (State::new(len_max, 5), Instant::now())
     }
 
     #[test]
@@ -247,9 +241,9 @@ mod tests {
         state.add("a", "two", now);
         state.add("a", "three", now);
         assert_eq!(state.next(now), None);
-        state.done(&"a");
+        state.done(&"a", now);
         assert_eq!(state.next(now), Some(("a", "two", now)));
-        state.done(&"a");
+        state.done(&"a", now);
         assert_eq!(state.next(now), None);
     }
 
@@ -263,7 +257,7 @@ mod tests {
         assert_eq!(state.next(now), None);
         assert_eq!(state.next_due(), Some(now + second));
         assert_eq!(state.next(now + second), Some(("a", "early", now + second)));
-        state.done(&"a");
+        state.done(&"a", now);
         assert_eq!(state.next(now + 9 * second), None);
     }
 
@@ -279,7 +273,7 @@ mod tests {
         state.set_backlog(vec!["c", "b", "a"], now);
         assert_eq!(state.next(now), Some(("b", "event", now)));
         assert_eq!(state.next(now), Some(("c", "resync", now)), "a and b run already");
-        state.done(&"a");
+        state.done(&"a", now);
         assert_eq!(state.next(now), Some(("a", "resync", now)));
     }
 
@@ -301,7 +295,7 @@ mod tests {
 
     #[test]
     fn namespaces_take_turns_and_overflow_separately() {
-        let (mut state, now) = (State::new(3), Instant::now());
+        let (mut state, now) = (State::new(3, 5), Instant::now());
         for key in ["a1", "a2", "a3", "a4", "b1", "b2", "c1"] {
             state.add(Namespaced(key), "event", now);
         }
@@ -314,12 +308,25 @@ mod tests {
     fn a_busy_key_does_not_starve_a_resync() {
         let (mut state, now) = state(8);
         state.set_backlog(vec!["old"], now);
-        let mut turns = (0..RESYNC_TURNS).map(|_| {
+        let mut turns = (0..=RESYNC_TURNS).map(|_| {
             state.add("busy", "event", now);
             let (key, ..) = state.next(now).unwrap();
-            state.done(&key);
+            state.done(&key, now);
             key
         });
         assert!(turns.any(|key| key == "old"));
+    }
+
+    #[test]
+    fn a_namespace_has_limited_workers_and_is_charged_their_time() {
+        let (mut state, now) = (State::new(8, 1), Instant::now());
+        ["a1", "a2", "b1", "b2", "b3"].into_iter().for_each(|key| state.add(Namespaced(key), "event", now));
+        state.set_backlog(vec![Namespaced("a3")], now);
+        let running: Vec<_> = std::iter::from_fn(|| state.next(now)).map(|(key, ..)| key.0).collect();
+        assert_eq!(running, ["a1", "b1"]);
+        state.done(&Namespaced("a1"), now + Duration::from_secs(1));
+        state.done(&Namespaced("b1"), now);
+        let rest = std::iter::from_fn(|| state.next(now).inspect(|(key, ..)| state.done(key, now)));
+        assert_eq!(rest.map(|(key, ..)| key.0).collect::<Vec<_>>(), ["b2", "b3", "a2", "a3"]);
     }
 }

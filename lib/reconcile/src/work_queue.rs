@@ -2,12 +2,20 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use skep_fair::{FairPool, PoolLimits};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::options::Options;
 use crate::reconciler::Key;
 use crate::state::State;
+
+/// The selectors that a controller matches against a changed object in the shared watch. More are
+/// matched in the background, where namespaces take turns.
+#[doc(alias = "limit")]
+const INLINE_SELECTORS_MAX: usize = 4;
+const SEARCHES: PoolLimits = PoolLimits { permits: 2, tenant_permits: 1, tenant_waiters: 1024 };
 
 /// The work queue of one controller. Clones share it. Adding a key never blocks and never fails.
 pub struct WorkQueue<K> {
@@ -18,6 +26,7 @@ struct Shared<K> {
     name: &'static str,
     state: Mutex<State<K>>,
     changed: Notify,
+    searches: FairPool,
 }
 
 impl<K> Clone for WorkQueue<K> {
@@ -30,13 +39,37 @@ impl<K: Key> WorkQueue<K> {
     /// An empty queue. `name` is the controller's name in spans and metrics, e.g. `deployment`.
     /// Pass the same options to [`crate::run`].
     pub fn new(name: &'static str, options: &Options) -> Self {
-        let state = Mutex::new(State::new(options.queue_len_max));
-        Self { shared: Arc::new(Shared { name, state, changed: Notify::new() }) }
+        let state = Mutex::new(State::new(options.queue_len_max, options.workers));
+        Self { shared: Arc::new(Shared { name, state, changed: Notify::new(), searches: FairPool::new(SEARCHES) }) }
     }
 
     /// Adds a key. `cause` says why, e.g. `Pod`; it is only logged.
     pub fn add(&self, key: K, cause: &'static str) {
         self.change(|state| state.add(key, cause, Instant::now()));
+    }
+
+    /// Adds the keys that `search` finds by matching `selectors` selectors against an object's
+    /// labels. It may read only the namespace and the labels. Too many searches cause a resync.
+    pub fn add_selecting(
+        &self,
+        object: &ObjectMeta,
+        selectors: usize,
+        cause: &'static str,
+        search: impl FnOnce(&ObjectMeta) -> Vec<K> + Send + 'static,
+    ) {
+        if selectors <= INLINE_SELECTORS_MAX {
+            return search(object).into_iter().for_each(|key| self.add(key, cause));
+        }
+        let (namespace, labels) = (object.namespace.clone(), object.labels.clone());
+        let (queue, object) = (self.clone(), ObjectMeta { namespace, labels, ..ObjectMeta::default() });
+        tokio::spawn(async move {
+            let permit = queue.shared.searches.acquire(object.namespace.as_deref().unwrap_or_default()).await;
+            let Ok(_permit) = permit else { return queue.resync() };
+            match tokio::task::spawn_blocking(move || search(&object)).await {
+                Ok(keys) => keys.into_iter().for_each(|key| queue.add(key, cause)),
+                Err(_) => queue.resync(),
+            }
+        });
     }
 
     /// Adds every existing key.
@@ -62,5 +95,26 @@ impl<K: Key> WorkQueue<K> {
 
     pub(crate) async fn changed(&self) {
         self.shared.changed.notified().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_large_search_blocks_neither_the_watch_nor_other_namespaces() {
+        let (queue, (release, released)) = (WorkQueue::new("test", &Options::default()), std::sync::mpsc::channel());
+        let [a, b] = ["a", "b"].map(|name| ObjectMeta { namespace: Some(name.to_owned()), ..ObjectMeta::default() });
+        let blocked = move |_: &ObjectMeta| Vec::from_iter(released.recv_timeout(std::time::Duration::from_secs(60)));
+        queue.add_selecting(&a, INLINE_SELECTORS_MAX + 1, "Pod", blocked);
+        queue.add_selecting(&b, INLINE_SELECTORS_MAX + 1, "Pod", |_| vec!["b"]);
+        let next = async || {
+            queue.changed().await;
+            queue.with(|state| state.next(Instant::now())).unwrap().0
+        };
+        assert_eq!(next().await, "b");
+        release.send("a").unwrap();
+        assert_eq!(next().await, "a");
     }
 }

@@ -69,7 +69,7 @@ impl Reconciler for Controller {
             rescheduled.remove(key);
             return Ok(None);
         };
-        let (jobs, rescheduled) = (self.jobs.of(uid(cron_job.as_ref())), rescheduled.get(key).copied());
+        let (jobs, rescheduled) = (self.jobs.of(&key.namespace, uid(cron_job.as_ref())), rescheduled.get(key).copied());
         Ok(Some(Observed { cron_job, jobs, rescheduled, local_zone: TimeZone::system(), now: Timestamp::now() }))
     }
 

@@ -134,7 +134,7 @@ impl Reconciler for Controller {
 impl Controller {
     fn pods_of(&self, deployment: &Deployment, sets: &[Arc<ReplicaSet>]) -> Vec<Arc<Pod>> {
         let own = sets.iter().filter(|set| is_controlled_by(&set.metadata, uid(deployment)));
-        own.flat_map(|set| self.pods.of(uid(set.as_ref()))).collect()
+        own.flat_map(|set| self.pods.of(namespace(deployment), uid(set.as_ref()))).collect()
     }
 
     async fn apply_step(&self, deployment: &Deployment, step: &Step) -> Result<(), Error> {

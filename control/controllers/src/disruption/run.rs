@@ -6,10 +6,10 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use skep_informer::{Recorder, reference};
+use skep_kubernetes::selector::matches;
 use skep_reconcile::{Reconciler, Requeue, WorkQueue};
-use skep_registry::covers_pod;
 
 use super::plan::{self, Observed, Plan};
 use crate::context::{Context, normal, now, wait, warning};
@@ -32,19 +32,21 @@ pub(crate) async fn run(context: Context) {
     };
     let queue = context.queue::<Controller>("disruption");
     controller.budgets.enqueue_on_change(&queue, "PodDisruptionBudget");
-    let (budgets, keys) = (controller.budgets.clone(), queue.clone());
-    controller.pods_by_label.pods.informer().on_change(move |change| {
-        for pod in change.each() {
-            for budget in budgets.list(namespace(pod.as_ref())).iter().filter(|budget| covers_pod(budget, pod)) {
-                keys.add(ObjectKey::of(budget.as_ref()), "Pod");
-            }
-        }
-    });
+    let enqueue = controller.budgets.enqueuer_of_selecting(&queue, "Pod", covers);
+    controller
+        .pods_by_label
+        .pods
+        .informer()
+        .on_change(move |change| change.each().for_each(|pod| enqueue(&pod.metadata)));
     controller.watch_workloads(&controller.deployments, &queue);
     controller.watch_workloads(&controller.replica_sets, &queue);
     controller.watch_workloads(&controller.replication_controllers, &queue);
     controller.watch_workloads(&controller.stateful_sets, &queue);
     context.run(controller, queue).await;
+}
+
+fn covers(budget: &PodDisruptionBudget, pod: &ObjectMeta) -> bool {
+    budget.spec.iter().flat_map(|spec| &spec.selector).any(|selector| matches(selector, pod.labels.as_ref()))
 }
 
 struct Controller {
@@ -71,7 +73,7 @@ impl Reconciler for Controller {
         let Some(budget) = self.budgets.get(key) else { return Ok(None) };
         let labels = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()?.match_labels.clone());
         let mut pods = self.pods_by_label.matching(&key.namespace, &labels.unwrap_or_default());
-        pods.retain(|pod| covers_pod(&budget, pod));
+        pods.retain(|pod| covers(&budget, &pod.metadata));
         let wanted = self.wanted(&pods).await;
         Ok(Some(Observed { budget, pods, wanted, now: now() }))
     }
@@ -111,14 +113,12 @@ impl Controller {
     /// Enqueues the budgets of a namespace when a workload is created, deleted or scaled. No pod
     /// changes if, for example, a quota refuses the new ones.
     fn watch_workloads<K: Writable>(&self, workloads: &Objects<K>, queue: &WorkQueue<ObjectKey>) {
-        let (budgets, keys) = (self.budgets.clone(), queue.clone());
+        let enqueue = self.budgets.enqueuer_of_selecting(queue, "workload", |it, _| plan::needs_controllers(it));
         workloads.informer().on_change(move |change| {
             let [old, new] =
                 [&change.old, &change.new].map(|workload| workload.as_ref().map(|it| it.meta().generation));
             let Some(workload) = change.latest().filter(|_| old != new) else { return };
-            for budget in budgets.list(namespace(workload.as_ref())).iter().filter(|it| plan::needs_controllers(it)) {
-                keys.add(ObjectKey::of(budget.as_ref()), "workload");
-            }
+            enqueue(workload.meta());
         });
     }
 

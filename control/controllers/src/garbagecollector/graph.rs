@@ -9,6 +9,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{OwnerReference, Time};
 use kube::core::ApiResource;
 use serde::Deserialize;
 
+use crate::objects::ObjectKey;
+
 pub(crate) const FOREGROUND: &str = "foregroundDeletion";
 pub(crate) const ORPHAN: &str = "orphan";
 
@@ -77,6 +79,11 @@ impl Node {
 
     pub(crate) fn uid(&self) -> &str {
         self.part(3)
+    }
+
+    /// The key in the work queue: the namespace, and the UID as the name.
+    pub(crate) fn key(&self) -> ObjectKey {
+        ObjectKey::new(self.part(0), self.uid())
     }
 
     pub(crate) fn owners(&self) -> &[Arc<OwnerReference>] {
@@ -162,12 +169,12 @@ impl Graph {
         self.dependents.get(uid).into_iter().flatten().map(|ByUid(node)| Arc::clone(node)).collect()
     }
 
-    /// The UIDs of all objects that may need work: those with owners and those that are being
+    /// The keys of all objects that may need work: those with owners and those that are being
     /// deleted.
-    pub(crate) fn keys(&self) -> Vec<String> {
+    pub(crate) fn keys(&self) -> Vec<ObjectKey> {
         let nodes = self.nodes.iter().map(|ByUid(node)| node);
         let concerned = nodes.filter(|node| !node.owners().is_empty() || node.is_deleting());
-        concerned.map(|node| node.uid().to_owned()).collect()
+        concerned.map(|node| node.key()).collect()
     }
 
     /// Adds or updates an object. Returns the UIDs to enqueue.

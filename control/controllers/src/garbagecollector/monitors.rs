@@ -16,6 +16,7 @@ use tokio::sync::watch::Sender;
 use tracing::{debug, warn};
 
 use super::graph::{Graph, Meta, Node};
+use crate::objects::ObjectKey;
 use crate::watches::{Watches, watch_metadata};
 
 /// How often discovery runs.
@@ -88,7 +89,7 @@ pub(crate) async fn run_monitors(
     client: Client,
     graph: Arc<Mutex<Graph>>,
     resources: Arc<Mutex<ResourcesByKind>>,
-    queue: WorkQueue<String>,
+    queue: WorkQueue<ObjectKey>,
     unlisted: Unlisted,
     stop: CancellationToken,
 ) {
@@ -144,7 +145,7 @@ async fn watch(
     client: Client,
     served: ServedResource,
     graph: Arc<Mutex<Graph>>,
-    queue: WorkQueue<String>,
+    queue: WorkQueue<ObjectKey>,
     unlisted: Unlisted,
 ) {
     let mut events = pin!(watch_metadata(client, &served.resource));
@@ -155,9 +156,10 @@ async fn watch(
         let is_listed = matches!(event, WatchEvent::InitDone(_));
         let concerned = {
             let mut graph = graph.lock().unwrap_or_else(PoisonError::into_inner);
-            process_event(&mut graph, &served.resource, &mut listing, event)
+            let uids = process_event(&mut graph, &served.resource, &mut listing, event);
+            Vec::from_iter(uids.iter().filter_map(|uid| graph.get(uid)))
         };
-        concerned.into_iter().for_each(|uid| queue.add(uid, "metadata"));
+        concerned.into_iter().for_each(|node| queue.add(node.key(), "metadata"));
         if is_listed {
             let kind = key(&served.resource);
             unlisted.0.send_if_modified(|kinds| kinds.as_mut().is_some_and(|kinds| kinds.remove(&kind)));

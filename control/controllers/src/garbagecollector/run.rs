@@ -1,4 +1,4 @@
-//! The controller. Its keys are UIDs.
+//! The controller. Its keys are namespaces and UIDs.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -17,6 +17,7 @@ use super::monitors::{ResourcesByKind, ServedResource, Unlisted, run_monitors};
 use super::plan::{self, Observed, OwnerState, Plan};
 use crate::context::{Context, warning};
 use crate::error::Error;
+use crate::objects::ObjectKey;
 
 pub(crate) async fn run(context: Context) {
     let options = skep_reconcile::Options { workers: 20, ..context.reconcile.clone() };
@@ -49,29 +50,31 @@ struct Controller {
     client: Client,
     graph: Arc<Mutex<Graph>>,
     resources: Arc<Mutex<ResourcesByKind>>,
-    queue: WorkQueue<String>,
+    queue: WorkQueue<ObjectKey>,
     recorder: Recorder,
 }
 
 impl Reconciler for Controller {
-    type Key = String;
+    type Key = ObjectKey;
     type Observed = Observed;
     type Plan = Plan;
     type Applied = ();
     type Error = Error;
 
-    fn keys(&self) -> Vec<String> {
+    fn keys(&self) -> Vec<ObjectKey> {
         self.with_graph(|graph| graph.keys())
     }
 
-    fn regarding(&self, key: &String) -> Option<ObjectReference> {
-        self.with_graph(|graph| graph.get(key)).map(|node| reference(&node))
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.with_graph(|graph| graph.get(&key.name)).map(|node| reference(&node))
     }
 
-    async fn observe(&self, uid: &String) -> Result<Option<Observed>, Error> {
-        let Some((node, dependents)) = self.with_graph(|graph| Some((graph.get(uid)?, graph.dependents(uid)))) else {
+    async fn observe(&self, ObjectKey { name: uid, .. }: &ObjectKey) -> Result<Option<Observed>, Error> {
+        let Some((node, mut dependents)) = self.with_graph(|graph| Some((graph.get(uid)?, graph.dependents(uid))))
+        else {
             return Ok(None);
         };
+        dependents.retain(|dependent| node.can_own(dependent));
         let mut owners = Vec::with_capacity(node.owners().len());
         if !node.is_deleting() {
             for owner in node.owners() {
@@ -85,12 +88,12 @@ impl Reconciler for Controller {
         plan::plan(observed)
     }
 
-    async fn apply(&self, _: &String, observed: &Observed, plan: &Plan) -> Result<(), Error> {
+    async fn apply(&self, _: &ObjectKey, observed: &Observed, plan: &Plan) -> Result<(), Error> {
         let node = observed.node.as_ref();
         match plan {
             Plan::Nothing => Ok(()),
             Plan::EnqueueDependents => {
-                observed.dependents.iter().for_each(|dependent| self.queue.add(dependent.uid().to_owned(), "owner"));
+                observed.dependents.iter().for_each(|dependent| self.queue.add(dependent.key(), "owner"));
                 Ok(())
             }
             Plan::Delete(policy) => {
@@ -118,7 +121,7 @@ impl Reconciler for Controller {
 
     async fn report(
         &self,
-        _: &String,
+        _: &ObjectKey,
         observed: &Observed,
         plan: &Plan,
         applied: &Result<(), Error>,

@@ -46,6 +46,7 @@ pub(super) struct Caches {
     pub(super) nodes: Objects<Node>,
     /// The nodes with the proxies' label, and those with their annotation, by its key.
     pub(super) proxy_roles: Index<Node>,
+    pub(super) nodes_by_address: Index<Node>,
     pub(super) services: Objects<Service>,
     pub(super) slices: Objects<EndpointSlice>,
     pub(super) certificates: Objects<Secret>,
@@ -99,6 +100,7 @@ impl Caches {
             namespaces: Objects::cluster(shared),
             nodes: Objects::cluster(shared),
             proxy_roles: shared.get().index("proxy-role", super::proxies::roles),
+            nodes_by_address: crate::node::by_internal_address(shared),
             certificates: Objects::selected(shared, "type=kubernetes.io/tls"),
             bindings: Objects::selected(shared, OWN),
             gateways,

@@ -103,10 +103,13 @@ pub(super) fn plan(caches: &Caches, key: &Key, exposure: &Exposure) -> Vec<Write
     let is_balanced = held.as_ref().is_some_and(|service| !balancer_addresses(service).is_empty());
     let endpoints = slices.values().flat_map(|slice| slice.endpoints.iter().flatten());
     let ready = endpoints.filter(|endpoint| endpoint.conditions.as_ref().is_some_and(|it| it.ready == Some(true)));
+    let is_in_cloud = |node: &&Arc<Node>| node.spec.as_ref().is_some_and(|spec| spec.provider_id.is_some());
+    let in_cloud: BTreeSet<_> = nodes.iter().filter(is_in_cloud).map(|node| &node.metadata.name).collect();
+    let ready = ready.filter(|endpoint| !in_cloud.contains(&endpoint.node_name));
     let mut external: BTreeSet<String> = ready.flat_map(|endpoint| endpoint.addresses.clone()).collect();
     let is_pooled = is_pooled(caches, held.as_deref().unwrap_or(&service(key, exposure, BTreeSet::new())));
     let is_forwarding = !exposure.forwarded.is_empty();
-    if is_balanced || is_pooled || is_forwarding || !may_use_node_addresses(caches, key, &nodes, &exposure.sockets) {
+    if is_balanced || is_pooled || is_forwarding || !may_use_node_addresses(caches, key, &exposure.sockets) {
         external.clear();
     }
     let wanted = (is_forwarding || !exposure.sockets.is_empty()).then(|| service(key, exposure, external));
@@ -129,16 +132,15 @@ pub(super) fn plan(caches: &Caches, key: &Key, exposure: &Exposure) -> Vec<Write
 }
 
 /// Without a load balancer provider, the first key that asks for a web port gets it on the nodes.
-fn may_use_node_addresses(caches: &Caches, key: &Key, nodes: &[Arc<Node>], sockets: &BTreeSet<Socket>) -> bool {
-    let is_in_cloud = |node: &Arc<Node>| node.spec.as_ref().is_some_and(|spec| spec.provider_id.is_some());
+/// The record of that is a node's address in its Service, which admission lets no tenant write.
+fn may_use_node_addresses(caches: &Caches, key: &Key, sockets: &BTreeSet<Socket>) -> bool {
     let has_same_port = |other: &Arc<Service>| {
         let mut ports = other.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
         Key::of(&other.metadata).as_ref() != Some(key)
-            && !external_ips(other).is_empty()
+            && external_ips(other).iter().any(|ip| caches.nodes_by_address.len(ip) > 0)
             && ports.any(|port| sockets.iter().any(|socket| i32::from(socket.port) == port.port))
     };
-    !nodes.iter().any(is_in_cloud)
-        && sockets.iter().all(|socket| WEB_PORTS.contains(&socket.port))
+    sockets.iter().all(|socket| WEB_PORTS.contains(&socket.port))
         && !caches.services_made.get(MADE).iter().any(has_same_port)
 }
 

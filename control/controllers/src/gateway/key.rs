@@ -4,6 +4,7 @@ use std::fmt;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sha2::{Digest as _, Sha256};
+use skep_httproute::NAMESPACE;
 
 use super::routes::RouteKind;
 use crate::objects::ObjectKey;
@@ -55,8 +56,15 @@ impl fmt::Display for Key {
 }
 
 impl Key {
-    /// The key for which an object was generated.
+    /// The key for which an object was generated. Tenants can write the annotation, so outside the
+    /// proxies' namespace it can only name a Gateway of the object's own namespace.
     pub(super) fn of(made: &ObjectMeta) -> Option<Self> {
+        let namespace = made.namespace.as_deref()?;
+        let is_local = |key: &Self| matches!(key, Self::Gateway(gateway) if gateway.namespace == namespace);
+        Self::annotated(made).filter(|key| namespace == NAMESPACE || is_local(key))
+    }
+
+    fn annotated(made: &ObjectMeta) -> Option<Self> {
         let words: Vec<&str> = made.annotations.as_ref()?.get(SOURCE)?.split('/').collect();
         match words[..] {
             ["gateway", namespace, name] => Some(Self::Gateway(ObjectKey::new(namespace, name))),

@@ -1,7 +1,6 @@
 //! Selects the proxy nodes. Only they may read routes and certificates.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
@@ -12,8 +11,9 @@ use skep_httproute::{NAMESPACE, PROXY_ANNOTATION, REPORT_ANNOTATION, Report};
 use super::caches::{Caches, MADE};
 use super::key::Key;
 use super::write::{Change, Write};
-use crate::node::{is_ready, takes_load_balancers};
+use crate::node::{internal_addresses, is_ready, takes_load_balancers};
 use crate::objects::{ObjectKey, name};
+use crate::service::is_endpoint_address;
 
 /// Nodes with this label, if any, are the proxies. A node cannot set it on itself.
 const LABEL: &str = "node-role.kubernetes.io/ingress";
@@ -36,13 +36,15 @@ pub(super) fn facts(node: &Node) -> impl PartialEq + '_ {
 }
 
 /// The listen addresses that a node reports, limited to its InternalIPs, which admission checks.
+/// Those that would make an EndpointSlice or the Service invalid are left out.
 pub(super) fn report(node: &Node) -> Report {
     let text = node.annotations().get(REPORT_ANNOTATION);
     let mut report: Report = text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
-    let listed = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    let own: Vec<IpAddr> =
-        listed.filter(|one| one.type_ == "InternalIP").filter_map(|one| one.address.parse().ok()).collect();
-    report.values_mut().for_each(|addresses| addresses.retain(|address| own.contains(&address.ip())));
+    let own = BTreeSet::from_iter(internal_addresses(node));
+    for addresses in report.values_mut() {
+        let mut unused = own.clone();
+        addresses.retain(|it| it.port() != 0 && is_endpoint_address(it.ip()) && unused.remove(&it.ip().to_string()));
+    }
     report.retain(|_, addresses| !addresses.is_empty());
     report
 }

@@ -130,17 +130,23 @@ impl Reconciler for Controller {
     }
 
     async fn apply(&self, key: &Key, _: &Self::Observed, plan: &Vec<Write>) -> Result<(), Error> {
+        let mut outcome = Ok(());
         for write in plan {
-            self.write(write).await.inspect_err(|error| {
+            let written = self.write(write).await.inspect_err(|error| {
                 // A quota or a policy may reject the Gateway's Service.
                 if let Key::Gateway(key) = key
                     && let Some(gateway) = self.caches.gateways.get(key)
                 {
                     report(&self.recorder, gateway.as_ref(), "SyncFailed", error);
                 }
-            })?;
+            });
+            match write {
+                // A failure for one node must not keep the others from being served.
+                Write::Node(..) | Write::Slice(_) => outcome = outcome.and(written),
+                _ => written?,
+            }
         }
-        Ok(())
+        outcome
     }
 }
 

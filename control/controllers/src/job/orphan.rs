@@ -47,7 +47,7 @@ impl Controller {
             let Some(job) = change.latest().filter(|job| change.new.is_none() || finished(job).is_some()) else {
                 return;
             };
-            for pod in owned.of(uid(job.as_ref())).iter().filter(|pod| is_tracked(pod)) {
+            for pod in owned.of(namespace(job.as_ref()), uid(job.as_ref())).iter().filter(|pod| is_tracked(pod)) {
                 keys.add(ObjectKey::of(pod.as_ref()), "Job");
             }
         });

@@ -14,6 +14,7 @@ use crate::cloud::client::v1::Capabilities;
 use crate::cloud::{Balancer, Provider};
 use crate::context::Context;
 use crate::error::Error;
+use crate::node::{by_internal_address, internal_addresses};
 use crate::objects::{ObjectKey, Objects};
 
 /// The index key of Services that have no address yet.
@@ -35,7 +36,7 @@ impl BareMetal {
         let (services, pools) = (Objects::<Service>::namespaced(&context.informers), Objects::cluster(&own));
         let by_address = services.informer().index("load-balancer-address", index);
         let nodes = Objects::<Node>::cluster(&context.informers);
-        let nodes_by_address = nodes.informer().index("internal-address", internal_addresses);
+        let nodes_by_address = by_internal_address(&context.informers);
         own.synced().await.then_some(Self { services, by_address, nodes, nodes_by_address, pools })
     }
 }
@@ -46,12 +47,6 @@ fn index(service: &Service) -> Vec<String> {
         true if is_balanced(service) => vec![WAITING.to_owned()],
         _ => held.iter().map(ToString::to_string).collect(),
     }
-}
-
-fn internal_addresses(node: &Node) -> Vec<String> {
-    let all = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    let internal = all.filter(|one| one.type_ == "InternalIP").filter_map(|one| one.address.parse::<IpAddr>().ok());
-    internal.map(|ip| ip.to_string()).collect()
 }
 
 impl Provider for BareMetal {
@@ -75,8 +70,7 @@ impl Provider for BareMetal {
         let (keys, by_address) = (queue.clone(), self.by_address.clone());
         self.nodes.informer().on_change(move |change| {
             if change.old.as_deref().map(internal_addresses) != change.new.as_deref().map(internal_addresses) {
-                let concerned = change.each().flat_map(|node| internal_addresses(node)).chain([WAITING.to_owned()]);
-                let services = concerned.flat_map(|address| by_address.get(&address));
+                let services = by_address.get(WAITING).into_iter();
                 services.for_each(|service| keys.add(ObjectKey::of(service.as_ref()), "Node"));
             }
         });

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Service;
 
 use super::pool::LoadBalancerIPPool;
-use crate::objects::uid;
+use crate::objects::{namespace, uid};
 
 /// Addresses that a Service asks for, separated by commas.
 pub(crate) const REQUESTED: &str = "service.skep.io/load-balancer-ips";
@@ -48,7 +48,20 @@ pub(super) fn choose(
 ) -> Choice {
     let mut fitting: Vec<_> = pools.iter().filter(|pool| pool.is_for(service)).collect();
     fitting.sort_by_key(|pool| pool.metadata.name.clone());
-    let obstacle = |address: &IpAddr| holders(address).iter().find_map(|holder| conflict(service, holder));
+    let own = addresses(service);
+    let is_shared_with = |address: &IpAddr, other: &str| {
+        let lists = |pool: &&Arc<LoadBalancerIPPool>| pool.spec.namespaces.iter().any(|name| name == other);
+        other == namespace(service) || fitting.iter().any(|pool| lists(pool) && pool.contains(address))
+    };
+    let obstacle = |address: &IpAddr| {
+        holders(address).iter().find_map(|holder| match holder {
+            Holder::Service(other) if is_shared_with(address, namespace(other.as_ref())) => conflict(service, other),
+            // Neither a node nor another namespace can take an address away.
+            _ if own.contains(address) => None,
+            Holder::Service(_) => Some("a Service of another namespace, and no pool lists both in spec.namespaces"),
+            Holder::Node => Some("a node"),
+        })
+    };
     let is_free = |address: &IpAddr| obstacle(address).is_none();
     let is_offered = |address: &IpAddr| fitting.iter().any(|pool| pool.contains(address));
     let spec = service.spec.clone().unwrap_or_default();
@@ -67,9 +80,11 @@ pub(super) fn choose(
                     choice.missing = Some(format!("no pool for this Service has the requested address {ip}"));
                 }
                 Some(holder) => choice.missing = Some(format!("the requested address {ip} belongs to {holder}")),
+                None if choice.given.contains(&ip) => {}
                 None => choice.given.push(ip),
             }
         }
+        limit_to_one_per_family(&mut choice, &held);
         return choice;
     }
     for family in spec.ip_families.unwrap_or_else(|| vec!["IPv4".to_owned()]) {
@@ -84,13 +99,22 @@ pub(super) fn choose(
     choice
 }
 
+/// Quotas count Services, so one Service must not take a whole pool. It keeps those that it has.
+fn limit_to_one_per_family(choice: &mut Choice, held: &[IpAddr]) {
+    let mut families: BTreeSet<bool> =
+        choice.given.iter().filter(|ip| held.contains(ip)).map(IpAddr::is_ipv4).collect();
+    let requested = choice.given.len();
+    choice.given.retain(|ip| held.contains(ip) || families.insert(ip.is_ipv4()));
+    if choice.given.len() < requested {
+        choice.missing = Some("a Service can request only one address of each family".to_owned());
+    }
+}
+
 /// Describes the holder and why it cannot share its address with the Service. `None` if it can.
-fn conflict(service: &Service, holder: &Holder) -> Option<&'static str> {
-    let other = match holder {
-        Holder::Node => return Some("a node"),
-        Holder::Service(other) if uid(service) == uid(other.as_ref()) => return None,
-        Holder::Service(other) => other,
-    };
+fn conflict(service: &Service, other: &Service) -> Option<&'static str> {
+    if uid(service) == uid(other) {
+        return None;
+    }
     let is_local = |service: &Service| {
         service.spec.as_ref().and_then(|spec| spec.external_traffic_policy.as_deref()) == Some("Local")
     };
@@ -171,7 +195,8 @@ mod tests {
     #[test]
     fn no_service_gets_the_address_of_a_node() {
         let pools = [pool("a", json!({"addresses": ["203.0.113.9-203.0.113.1"]}))];
-        assert_eq!(given(&pools, &[], &service("s", NODE, json!({}))).unwrap(), ["203.0.113.2"]);
+        assert_eq!(given(&pools, &[], &service("s", "", json!({}))).unwrap(), ["203.0.113.2"]);
+        assert_eq!(given(&pools, &[], &service("s", NODE, json!({}))).unwrap(), [NODE], "the node came later");
         let asks = service("s", "", json!({"/spec/loadBalancerIP": NODE}));
         assert_eq!(given(&pools, &[], &asks).unwrap_err(), "the requested address 203.0.113.1 belongs to a node");
     }
@@ -190,7 +215,12 @@ mod tests {
         assert_eq!(given(&pools, &[], &asks("192.0.2.4")).unwrap(), ["192.0.2.4"]);
         let held = service("h", "192.0.2.4", json!({"/metadata/annotations": {SHARED: "k"}}));
         let others = std::slice::from_ref(&held);
-        for (ip, why) in [("192.0.2.4", "the same sharing key"), ("192.0.2.9", "no pool"), ("x", "not an IP address")] {
+        for (ip, why) in [
+            ("192.0.2.4", "the same sharing key"),
+            ("192.0.2.9", "no pool"),
+            ("x", "not an IP address"),
+            ("192.0.2.1,192.0.2.2", "only one"),
+        ] {
             let refusal = given(&pools, others, &asks(ip)).unwrap_err();
             assert!(refusal.contains(why), "{refusal}");
         }
@@ -201,5 +231,17 @@ mod tests {
             given(&pools, others, &service("s", "", more)).is_ok()
         };
         assert!(shares(443, "Cluster") && !shares(80, "Cluster") && !shares(443, "Local"));
+    }
+
+    #[test]
+    fn namespaces_share_an_address_only_if_its_pool_lists_them() {
+        let held = [service("h", "192.0.2.4", json!({"/metadata/annotations": {SHARED: "k"}}))];
+        let more = json!({"/metadata/annotations": {SHARED: "k"}, "/metadata/namespace": "m", "/spec/ports": []});
+        for (namespaces, has, shares) in
+            [(json!([]), "", false), (json!([]), "192.0.2.4", true), (json!(["m", "n"]), "", true)]
+        {
+            let pools = [pool("a", json!({"addresses": ["192.0.2.4/32"], "namespaces": namespaces}))];
+            assert_eq!(given(&pools, &held, &service("s", has, more.clone())).is_ok(), shares);
+        }
     }
 }

@@ -57,10 +57,15 @@ pub(super) fn plan(state: &ClaimState) -> Plan {
         let message = format!("volume {wanted:?} already bound to a different claim.");
         return wait(claim, EventType::Warning, "FailedBinding", message);
     }
+    bind_requested(claim, volume)
+}
+
+/// Binds the free volume that a claim names, if it fits.
+fn bind_requested(claim: &Arc<PersistentVolumeClaim>, volume: &Arc<PersistentVolume>) -> Plan {
     match check_volume(volume, claim) {
         Ok(()) => bind(claim, volume),
         Err(reason) => {
-            let message = format!("Cannot bind to requested volume {wanted:?}: {reason}");
+            let message = format!("Cannot bind to requested volume {:?}: {reason}", name(volume.as_ref()));
             wait(claim, EventType::Warning, "VolumeMismatch", message)
         }
     }
@@ -69,6 +74,11 @@ pub(super) fn plan(state: &ClaimState) -> Plan {
 /// The claim was bound before.
 fn plan_bound(state: &ClaimState) -> Plan {
     let claim = &state.claim;
+    // The claim's author can set the annotation, but not the phase.
+    let is_bound = claim.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Bound"));
+    if let Some(volume) = state.named.as_ref().filter(|volume| !is_bound && claim_ref(volume).is_none()) {
+        return bind_requested(claim, volume);
+    }
     let (reason, message) = match (volume_name(claim), &state.named) {
         (Some(_), Some(volume)) if claim_ref(volume).is_none() || is_bound_to(volume, claim) => {
             return bind(claim, volume);

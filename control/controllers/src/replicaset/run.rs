@@ -10,7 +10,7 @@ use super::kind::Replicated;
 use super::plan::{self, Plan, set_failure};
 use crate::context::{Context, now, wait};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, uid, with_keys_of};
+use crate::objects::{ObjectKey, Objects, namespace, uid, with_keys_of};
 use crate::owned::Owned;
 use crate::owner::controller_of;
 use crate::pod;
@@ -97,11 +97,18 @@ impl<K: Replicated> Reconciler for Controller<K> {
 impl<K: Replicated> Controller<K> {
     fn related_by_node(&self, set: &K) -> HashMap<String, usize> {
         let siblings: Vec<String> = match controller_of(set.meta()) {
-            Some(owner) => self.siblings.of(&owner.uid).iter().map(|other| uid(other.as_ref()).to_owned()).collect(),
+            Some(owner) => self
+                .siblings
+                .of(namespace(set), &owner.uid)
+                .iter()
+                .map(|other| uid(other.as_ref()).to_owned())
+                .collect(),
             None => vec![uid(set).to_owned()],
         };
         let mut by_node = HashMap::new();
-        for pod in siblings.iter().flat_map(|sibling| self.pods.of(sibling)).filter(|pod| pod::is_active(pod)) {
+        for pod in
+            siblings.iter().flat_map(|sibling| self.pods.of(namespace(set), sibling)).filter(|pod| pod::is_active(pod))
+        {
             if let Some(node) = pod::node_name(&pod) {
                 *by_node.entry(node.to_owned()).or_default() += 1;
             }

@@ -125,7 +125,9 @@ fn validate_endpoint(errors: &mut Errors, path: &Path<'_>, endpoint: &Endpoint, 
             if repeated.contains(&i) {
                 errors.duplicate(&path.child("name"), name.as_str());
             }
-            errors.invalid_each(&path.child("name"), name, crate::names::label_value(name));
+            let is_node = field == "hints.forNodes";
+            let details = if is_node { names::dns1123_subdomain(name) } else { names::label_value(name) };
+            errors.invalid_each(&path.child("name"), name, details);
         }
     }
 }

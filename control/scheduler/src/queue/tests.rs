@@ -29,9 +29,18 @@ impl Fixture {
         self.queue.add_or_update(pod(name, cpu, &json!({"spec": spec})), &self.profile, self.now);
     }
 
+    fn add_slow(&mut self, name: &str) {
+        self.queue.add_or_update(pod(name, "1", &json!({"metadata": {"namespace": "slow"}})), &self.profile, self.now);
+    }
+
     /// Pops all pods that are ready now.
     fn pop_all(&mut self) -> Vec<String> {
-        std::iter::from_fn(|| self.queue.pop(self.now)).map(|(pod, _)| pod.name().to_owned()).collect()
+        let next = || {
+            let (pod, _, slot) = self.queue.pop(self.now)?;
+            self.queue.finish(slot, if pod.namespace() == "slow" { 5 * SECOND } else { 2 * SECOND });
+            Some(pod.name().to_owned())
+        };
+        std::iter::from_fn(next).collect()
     }
 
     fn refuse(&mut self, name: &str, plugin: &'static str) {
@@ -125,4 +134,24 @@ fn a_removed_pod_is_forgotten() {
     it.refuse("a", "NodePorts");
     let SchedulingQueue { pods, ready, timers, waiting, .. } = &it.queue;
     assert!(pods.is_empty() && ready.is_empty() && timers.is_empty() && waiting.values().all(HashSet::is_empty));
+}
+
+#[test]
+fn namespaces_of_one_priority_get_equal_time() {
+    let mut it = Fixture::new();
+    ["A", "B", "C"].iter().for_each(|name| it.add_slow(name));
+    ["a", "b", "c", "d"].iter().for_each(|name| it.add(name, "1", &json!({})));
+    assert_eq!(it.pop_all().concat(), "AabcBdC");
+}
+
+#[test]
+fn a_namespace_with_slow_writes_leaves_slots_to_others() {
+    let mut it = Fixture::new();
+    (0..=NAMESPACE_WRITES_MAX).for_each(|number| it.add_slow(&number.to_string()));
+    let mut writing: Vec<_> = std::iter::from_fn(|| it.queue.pop(it.now)).collect();
+    it.add("low", "1", &json!({"priority": -1}));
+    it.add("other", "1", &json!({}));
+    assert_eq!(it.pop_all(), ["other"]);
+    it.queue.finish(writing.pop().unwrap().2, SECOND);
+    assert_eq!(it.pop_all(), [&NAMESPACE_WRITES_MAX.to_string(), "low"]);
 }

@@ -9,14 +9,14 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
+use skep_fair::Permit;
 use skep_informer::{EventType, reference};
 use skep_supervisor::catch_future;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
 use super::metrics::{self, Outcome};
-use super::{Turn, nominated_to};
+use super::{SlotGuard, Turn, nominated_to};
 use crate::plan::ScheduleResult;
 use crate::profile::{Enabled, Point};
 
@@ -27,8 +27,9 @@ impl Turn {
     /// Runs the Permit, PreBind, Bind and PostBind plugins. If one fails, everything is unreserved.
     pub(super) async fn bind(mut self, placement: ScheduleResult) {
         let (node, mut slot) = (placement.node.as_str(), self.slot.take());
+        let mut permit = None;
         let bound = catch_future(async {
-            self.prepare(node, &mut slot).await?;
+            self.prepare(node, &mut slot, &mut permit).await?;
             self.run_binders(node).await
         });
         let bound = bound.await.unwrap_or_else(|panic| Err(self.recover(&panic)));
@@ -54,7 +55,12 @@ impl Turn {
     }
 
     /// Permit and PreBind. They may wait for minutes, so others get the slot meanwhile.
-    async fn prepare(&self, node: &str, slot: &mut Option<OwnedSemaphorePermit>) -> Result<(), String> {
+    async fn prepare(
+        &self,
+        node: &str,
+        slot: &mut Option<Arc<SlotGuard>>,
+        permit: &mut Option<Permit>,
+    ) -> Result<(), String> {
         let mut steps = pin!(async {
             for enabled in self.profile.at(Point::Permit) {
                 let permitted = tokio::time::timeout(PERMIT_TIMEOUT, enabled.plugin.permit(self.attempt(), node)).await;
@@ -79,7 +85,7 @@ impl Turn {
         *slot = None;
         let prepared = deleted.run_until_cancelled(steps).await;
         let is_wanted = self.shared.with(|state| state.waiting.remove(uid)).is_some();
-        *slot = Arc::clone(&self.shared.slots).acquire_owned().await.ok();
+        *permit = self.shared.resumed.acquire(self.pod.namespace()).await.ok();
         prepared.filter(|_| is_wanted).unwrap_or_else(|| Err("pod was deleted or preempted".to_owned()))
     }
 

@@ -188,6 +188,16 @@ fn a_waiting_claim_says_why() {
 }
 
 #[test]
+fn a_claim_that_calls_itself_bound_gets_no_volume_of_another_class() {
+    let mut world = World::default();
+    world.add_volume("v", 1, LATE, json!({}));
+    world.add_claim("c", 1, "", json!({"volumeName": "v"}));
+    let claim = Arc::make_mut(world.claims.get_mut("c").unwrap());
+    claim.metadata.annotations = Some([(skep_registry::BIND_COMPLETED.to_owned(), "yes".to_owned())].into());
+    assert!(world.reason("c").starts_with("VolumeMismatch"));
+}
+
+#[test]
 fn a_selected_node_calls_the_provisioner() {
     let mut world = World::default();
     world.add_claim("c", 1, LATE, json!({}));
