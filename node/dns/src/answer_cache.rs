@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-/// The maximum number of cached answers. A typical one takes about 250 bytes.
+/// The maximum number of cached answers of a namespace. A typical one takes about 250 bytes.
 const LEN_MAX: usize = 4_096;
 /// The longest query whose answer is cached.
 const QUERY_LEN_MAX: usize = 512;

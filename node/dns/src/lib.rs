@@ -14,6 +14,7 @@
 //!   name has IPv4 addresses.
 //! * Each pod has its own sockets, so that it cannot starve other pods. The server cannot be
 //!   reached from outside the node.
+//! * Each namespace has its own caches, and its own share of the queries to upstream servers.
 //! * An address that a policy allows by its name is in the kernel before a pod gets it.
 //! * A panic costs one query, or one change.
 //!

@@ -7,11 +7,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::pin::pin;
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::Name;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, bind, setsockopt, socket, sockopt};
+use skep_fair::{FairPool, PoolLimits};
 use skep_https::{Connections, Socket, within_file_limit};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, UdpSocket};
@@ -28,6 +29,10 @@ use crate::resolver::Resolver;
 const QUERY_LEN_MAX: usize = 4_096;
 /// The number of queries answered on one interface before yielding to others.
 const TURN_LEN_MAX: usize = 32;
+/// How long a node's DNS server answers one client without a break. After a longer turn, the client
+/// waits behind the other slow ones, where namespaces take turns.
+#[doc(alias = "limit")]
+const TURN_TIME_MAX: Duration = Duration::from_millis(1);
 /// The number of queries per interface that may wait for upstream servers. More fail at once.
 const WAITING_MAX: usize = 64;
 /// TCP connections to a node's DNS server, and at most 1/32 of the limit of open files. A new one
@@ -121,7 +126,7 @@ async fn serve_udp(sockets: &Arc<Sockets>, client: &Arc<Client>, stop: &Cancella
             () = &mut stopped => break,
             received = socket.recv_from(&mut buffer) => received,
         };
-        let mut answered = 0;
+        let (mut answered, began) = (0, Instant::now());
         while let Ok((len, from)) = received {
             match client.answer(buffer.get(..len).unwrap_or_default(), Transport::Udp) {
                 Step::Send(answer) if is_busy => outbox.add(from, &answer),
@@ -137,13 +142,14 @@ async fn serve_udp(sockets: &Arc<Sockets>, client: &Arc<Client>, stop: &Cancella
                 }
             }
             answered += 1;
-            if answered == TURN_LEN_MAX {
+            if answered == TURN_LEN_MAX || began.elapsed() > TURN_TIME_MAX {
                 break;
             }
             received = socket.try_recv_from(&mut buffer);
         }
         outbox.send(socket).await;
         is_busy = answered > 1;
+        client.end_turn(began).await;
         match received {
             // More queries may be queued. Yield to other interfaces first.
             Ok(_) => tokio::task::yield_now().await,
@@ -190,7 +196,9 @@ async fn serve_connection(mut stream: Socket, client: &Client) -> io::Result<()>
             io::Result::Ok(question)
         };
         let question = tokio::time::timeout(IDLE_MAX, read).await??;
-        let answer = match client.answer(&question, Transport::Tcp) {
+        let (began, step) = (Instant::now(), client.answer(&question, Transport::Tcp));
+        client.end_turn(began).await;
+        let answer = match step {
             Step::Send(answer) => Some(answer),
             Step::Ask(request) => client.resolve(&request, stream.connection().peer().ip()).await,
             Step::Nothing => None,
@@ -214,6 +222,17 @@ enum Step {
 }
 
 impl Client {
+    /// After a long turn, waits so that only one slow client continues per round of the event loop.
+    async fn end_turn(&self, began: Instant) {
+        // Sockets and connections bound the waiters.
+        const ONE: PoolLimits = PoolLimits { permits: 1, tenant_permits: 1, tenant_waiters: usize::MAX };
+        static SLOW: LazyLock<FairPool> = LazyLock::new(|| FairPool::new(ONE));
+        if began.elapsed() > TURN_TIME_MAX {
+            let _permit = SLOW.acquire(&self.resolver.namespace).await;
+            tokio::task::yield_now().await;
+        }
+    }
+
     fn answer(&self, message: &[u8], transport: Transport) -> Step {
         // This only reads the zone, and each entry of the cache is written in one step.
         skep_supervisor::catch(|| self.look_up(message, transport)).unwrap_or(Step::Nothing)

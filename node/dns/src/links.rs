@@ -22,6 +22,9 @@ const LOOPBACK: &str = "lo";
 pub struct PodLink {
     /// The name of the interface on the node.
     pub name: String,
+    /// The pod's namespace, whose pods share caches and limits.
+    #[serde(default)]
+    pub namespace: String,
     /// The domains in the pod's `resolv.conf`.
     pub search: Vec<String>,
 }
@@ -37,7 +40,8 @@ pub(crate) struct Links {
 }
 
 struct Served {
-    search: Vec<String>,
+    link: PodLink,
+    resolver: Arc<Resolver>,
     sockets: Vec<Arc<Sockets>>,
     tasks: JoinSet<()>,
 }
@@ -51,18 +55,18 @@ impl Links {
 
     /// Opens sockets on new interfaces, and closes those of removed ones.
     pub(crate) fn sync(&mut self, links: &[PodLink]) {
-        let own = PodLink { name: LOOPBACK.to_owned(), search: Vec::new() };
-        let wanted: BTreeMap<&str, &Vec<String>> =
-            links.iter().chain([&own]).map(|link| (link.name.as_str(), &link.search)).collect();
+        let own = PodLink { name: LOOPBACK.to_owned(), namespace: String::new(), search: Vec::new() };
+        let wanted: BTreeMap<&str, &PodLink> =
+            links.iter().chain([&own]).map(|link| (link.name.as_str(), link)).collect();
         // An interface's task only ends by a panic. Its sockets are then reopened.
         self.served.retain(|name, served| {
-            wanted.get(name.as_str()) == Some(&&served.search) && served.tasks.try_join_next().is_none()
+            wanted.get(name.as_str()) == Some(&&served.link) && served.tasks.try_join_next().is_none()
         });
-        for (name, search) in wanted {
+        for (name, link) in wanted {
             if self.served.contains_key(name) {
                 continue;
             }
-            match self.open(name, search) {
+            match self.open(link) {
                 Ok(served) => {
                     self.served.insert(name.to_owned(), served);
                 }
@@ -84,14 +88,17 @@ impl Links {
         }
     }
 
-    fn open(&mut self, link: &str, search: &[String]) -> io::Result<Served> {
-        let mut served = Served { search: search.to_vec(), sockets: Vec::new(), tasks: JoinSet::new() };
+    fn open(&mut self, pod: &PodLink) -> io::Result<Served> {
+        let PodLink { name: link, namespace, search } = pod;
+        let shared = self.served.values().map(|served| &served.resolver).find(|it| it.namespace == *namespace);
+        let resolver = shared.cloned().unwrap_or_else(|| Arc::new(self.resolver.for_namespace(namespace)));
+        let mut served = Served { link: pod.clone(), resolver, sockets: Vec::new(), tasks: JoinSet::new() };
         let search: Vec<Name> = search.iter().filter_map(|domain| absolute(domain)).collect();
         for &address in &self.addresses {
             let inherited = self.inherited.remove(&(link.to_owned(), address));
             let sockets = Arc::new(inherited.map_or_else(|| Sockets::open(link, address), Ok)?);
             let stop = self.stop.child_token();
-            served.tasks.spawn(serve(Arc::clone(&sockets), Arc::clone(&self.resolver), search.clone(), stop));
+            served.tasks.spawn(serve(Arc::clone(&sockets), Arc::clone(&served.resolver), search.clone(), stop));
             served.sockets.push(sockets);
         }
         Ok(served)

@@ -23,31 +23,51 @@ const SEARCH_TTL_S: u32 = 5;
 /// each domain if it searches by itself.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Answers all queries of a node.
+/// Answers the queries of one namespace's pods, or of the node itself. It has its own caches.
 pub(crate) struct Resolver {
+    /// Empty for the node.
+    pub(crate) namespace: String,
     zone: Arc<RwLock<Zone>>,
     domain: Name,
-    upstreams: RwLock<Arc<Upstreams>>,
+    /// The upstream servers of all namespaces.
+    servers: Arc<Mutex<Servers>>,
+    /// Created on first use, and again when the servers have changed.
+    upstreams: Mutex<Option<(Servers, Arc<Upstreams>)>>,
     stubs: Vec<Stub>,
     /// Counts answers with several records, to rotate them round-robin.
     turn: AtomicUsize,
     known: Mutex<AnswerCache>,
-    pub(crate) policy: Option<Policy>,
+    pub(crate) policy: Option<Arc<Policy>>,
 }
+
+type Servers = Arc<[SocketAddr]>;
 
 impl Resolver {
     /// Creates a resolver for `zone`, without upstream servers. `stubs` are domains with their own
     /// servers.
     pub(crate) fn new(zone: Arc<RwLock<Zone>>, stubs: Vec<Stub>) -> Self {
-        let upstreams = RwLock::new(Arc::new(Upstreams::new(&[], &stubs)));
+        let (namespace, servers, upstreams, turn, known) = Default::default();
         let domain = zone.read().unwrap_or_else(PoisonError::into_inner).domain().clone();
-        Self { zone, domain, upstreams, stubs, turn: AtomicUsize::new(0), known: Mutex::default(), policy: None }
+        Self { namespace, zone, domain, servers, upstreams, stubs, turn, known, policy: None }
     }
 
-    /// Sets the servers for all names outside the zone. This empties the cache.
+    /// A resolver with the same zone, servers and policy, and empty caches.
+    pub(crate) fn for_namespace(&self, namespace: &str) -> Self {
+        let (namespace, servers, policy) = (namespace.to_owned(), Arc::clone(&self.servers), self.policy.clone());
+        Self { namespace, servers, policy, ..Self::new(Arc::clone(&self.zone), self.stubs.clone()) }
+    }
+
+    /// Sets the servers for all names outside the zone, in all namespaces. This empties the caches.
     pub(crate) fn set_upstreams(&self, servers: &[SocketAddr]) {
-        let upstreams = Arc::new(Upstreams::new(servers, &self.stubs));
-        *self.upstreams.write().unwrap_or_else(PoisonError::into_inner) = upstreams;
+        *self.servers.lock().unwrap_or_else(PoisonError::into_inner) = servers.into();
+    }
+
+    fn upstreams(&self) -> Arc<Upstreams> {
+        let servers = Arc::clone(&self.servers.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut held = self.upstreams.lock().unwrap_or_else(PoisonError::into_inner);
+        held.take_if(|(former, _)| !Arc::ptr_eq(former, &servers));
+        let new = || (Arc::clone(&servers), Arc::new(Upstreams::new(&servers, &self.stubs)));
+        Arc::clone(&held.get_or_insert_with(new).1)
     }
 
     /// The zone's version, and the answers cached for it.
@@ -141,10 +161,7 @@ impl Resolver {
                     continue;
                 }
                 Some(Ok(reply)) => reply,
-                None => {
-                    let upstreams = Arc::clone(&self.upstreams.read().unwrap_or_else(PoisonError::into_inner));
-                    upstreams.lookup(&name, kind).await
-                }
+                None => self.upstreams().lookup(&self.namespace, &name, kind).await,
             };
             reply.answers.splice(0..0, aliases);
             return reply;

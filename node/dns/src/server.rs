@@ -72,7 +72,8 @@ async fn run() -> io::Result<()> {
     let file = ZoneFile::new(&options.dir);
     let zone = Arc::new(RwLock::new(Zone::new(options.domain.clone(), options.addresses.clone())));
     let mut resolver = Resolver::new(Arc::clone(&zone), options.stubs.clone());
-    resolver.policy = options.pin_dir.as_deref().and_then(|dir| Policy::open(dir, options.fqdn_ttl_min_s));
+    resolver.policy =
+        options.pin_dir.as_deref().and_then(|dir| Policy::open(dir, options.fqdn_ttl_min_s)).map(Arc::new);
     let resolver = Arc::new(resolver);
     let links = Links::new(options.addresses.clone(), Arc::clone(&resolver), inheritance.sockets);
     let mut server = Server { options, zone: Arc::clone(&zone), resolver, wanted, links, upstreams: Vec::new() };
@@ -142,7 +143,7 @@ impl Server {
 
     fn check(&mut self) {
         self.read_upstreams();
-        self.resolver.policy.iter().for_each(Policy::sweep);
+        self.resolver.policy.iter().for_each(|policy| policy.sweep());
         self.links.sync(&self.wanted);
     }
 

@@ -1,8 +1,8 @@
 //! Names outside the cluster: the node's own DNS servers, and those of stub domains.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
@@ -12,6 +12,8 @@ use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError, NoRecords};
 use hickory_resolver::{Resolver, TokioResolver};
 use serde::{Deserialize, Serialize};
+use skep_fair::{FairPool, PoolLimits};
+use skep_https::within_file_limit;
 
 use crate::message::Reply;
 
@@ -19,11 +21,22 @@ use crate::message::Reply;
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout while the servers are unresponsive.
 const TIMEOUT_BROKEN: Duration = Duration::from_millis(300);
-/// The number of cached answers. A usual one takes about 500 bytes.
-const CACHE_LEN_MAX: u64 = 10_000;
+/// The answers of upstream DNS servers that a node caches for one namespace. Beyond this, rarely
+/// used ones are dropped.
+#[doc(alias = "limit")]
+const CACHE_LEN_MAX: u64 = 4_096;
+/// The queries of a node that wait for upstream DNS servers, and at most 1/4 of the limit of open
+/// files. One namespace can have a quarter of them. Further ones wait, and then get SERVFAIL.
+#[doc(alias = "limit")]
+const UPSTREAM_QUERIES_MAX: usize = 4_096;
 /// The maximum cache TTL, for positive and for negative answers.
 const TTL_MAX: Duration = Duration::from_secs(3_600);
 const NEGATIVE_TTL_MAX: Duration = Duration::from_secs(30);
+
+static QUERIES: LazyLock<FairPool> = LazyLock::new(|| {
+    let permits = within_file_limit(UPSTREAM_QUERIES_MAX, 4);
+    FairPool::new(PoolLimits { permits, tenant_permits: permits / 4, tenant_waiters: permits })
+});
 
 /// The servers for a domain and all names below it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +48,8 @@ pub struct Stub {
     pub servers: Vec<SocketAddr>,
 }
 
-/// The DNS servers for all names outside the cluster, with a cache for each group.
+/// The DNS servers for all names outside the cluster, with a cache for each group. Each namespace
+/// has its own, since a client can fill the cache, and ask for names that time out.
 pub(crate) struct Upstreams {
     default: Group,
     /// The longest domain first.
@@ -59,15 +73,15 @@ impl Upstreams {
     }
 
     /// Asks the servers of a name, or the cache. If they do not answer, the code is `ServFail`.
-    pub(crate) async fn lookup(&self, name: &Name, kind: RecordType) -> Reply {
+    pub(crate) async fn lookup(&self, namespace: &str, name: &Name, kind: RecordType) -> Reply {
         let stub = self.stubs.iter().find(|(domain, _)| domain.zone_of(name));
         let group = stub.map_or(&self.default, |(_, group)| group);
-        let reply = group.lookup(name, kind).await;
+        let reply = group.lookup(namespace, name, kind).await;
         // Some servers fail for record types that they do not know. A client would treat that as a
         // failure of the whole name, and musl waits for 5 s.
         if kind == RecordType::AAAA
             && reply.code == ResponseCode::ServFail
-            && group.lookup(name, RecordType::A).await.code == ResponseCode::NoError
+            && group.lookup(namespace, name, RecordType::A).await.code == ResponseCode::NoError
         {
             return Reply::default();
         }
@@ -96,15 +110,19 @@ impl Group {
         Self { resolver, is_broken: Arc::default() }
     }
 
-    async fn lookup(&self, name: &Name, kind: RecordType) -> Reply {
+    async fn lookup(&self, namespace: &str, name: &Name, kind: RecordType) -> Reply {
         // Without servers, no other names exist. An error would make clients try for seconds.
         let Some(resolver) = self.resolver.clone() else { return Reply::empty(ResponseCode::NXDomain) };
         let timeout = if self.is_broken.load(Ordering::Relaxed) { TIMEOUT_BROKEN } else { TIMEOUT };
+        let Ok(Ok(permit)) = tokio::time::timeout(TIMEOUT_BROKEN, QUERIES.acquire(namespace)).await else {
+            return Reply::empty(ResponseCode::ServFail);
+        };
         let (name, is_broken) = (name.clone(), Arc::clone(&self.is_broken));
         // A task of its own: a late answer still shows that the servers work, and gets into the
         // cache.
         let asked = tokio::spawn(async move {
             let found = resolver.lookup(name, kind).await;
+            drop(permit);
             let silent = matches!(found, Err(NetError::Timeout | NetError::NoConnections | NetError::Io(_)));
             is_broken.store(silent, Ordering::Relaxed);
             found

@@ -44,6 +44,7 @@ mod options;
 mod plugins;
 mod pod;
 mod pod_records;
+mod pools;
 mod probe;
 mod quantity;
 mod rotation;

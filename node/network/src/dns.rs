@@ -119,5 +119,6 @@ pub(crate) async fn remove_addresses(addresses: &[IpAddr]) -> Result<()> {
 }
 
 fn link(attachment: &Attachment) -> PodLink {
-    PodLink { name: attachment.host_ifname.clone(), search: attachment.search.clone() }
+    let namespace = attachment.pod_namespace.clone();
+    PodLink { name: attachment.host_ifname.clone(), namespace, search: attachment.search.clone() }
 }

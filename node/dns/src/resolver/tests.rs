@@ -211,3 +211,17 @@ async fn a_silent_server_delays_only_its_own_names() {
     assert_eq!(ask(&resolver, "example.com.shop.svc.cluster.local.", RecordType::A).await, "NXDomain ");
     assert!(began.elapsed() < Duration::from_secs(2));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_timeout_in_one_namespace_does_not_shorten_that_of_another() {
+    let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let node = resolver(&[], Vec::new());
+    let [a, b] = ["a", "b"].map(|namespace| node.for_namespace(namespace));
+    assert_eq!(ask(&a, "a.test.", RecordType::A).await, "NXDomain ");
+    node.set_upstreams(&[silent.local_addr().unwrap()]);
+    for (resolver, name, is_short) in [(&a, "a.test.", false), (&a, "b.test.", true), (&b, "c.test.", false)] {
+        let began = Instant::now();
+        assert_eq!(ask(resolver, name, RecordType::A).await, "ServFail ");
+        assert_eq!(began.elapsed() < Duration::from_secs(1), is_short, "{name}");
+    }
+}

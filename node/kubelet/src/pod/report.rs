@@ -25,11 +25,59 @@ const FIELDS: [&str; 15] = [
     "ephemeralContainerStatuses",
 ];
 
-/// Patches the status. Returns the updated pod, or `None` if nothing changed.
+/// Each message and image name in a pod's status, if the API server refuses the whole status. Its
+/// mounts and resources are then left out, and if that is refused too, its containers.
+#[doc(alias = "limit")]
+const BRIEF_TEXT_BYTES_MAX: usize = 256;
+
+/// Patches the status. Returns the updated pod, or `None` if nothing changed. A status repeats
+/// parts of the spec, so it can be too large. The addresses and the phase are written in any case.
 ///
 /// # Errors
 /// The API request fails. 404 and 409 mean that this pod no longer exists.
 pub(crate) async fn report(client: &kube::Client, pod: &Pod, status: &PodStatus) -> Result<Option<Pod>, kube::Error> {
+    let error = match patch(client, pod, status).await {
+        Err(error) if is_refused(&error) => error,
+        result => return result,
+    };
+    let (namespace, name) = (&pod.metadata.namespace, &pod.metadata.name);
+    tracing::warn!(namespace, name, %error, "API server rejected the pod's status; writing a shorter one");
+    let mut status = brief(status.clone());
+    match patch(client, pod, &status).await {
+        Err(error) if is_refused(&error) => {}
+        result => return result,
+    }
+    (status.container_statuses, status.init_container_statuses, status.ephemeral_container_statuses) =
+        (None, None, None);
+    patch(client, pod, &status).await
+}
+
+/// Whether a retry with the same status would fail again.
+pub(super) fn is_refused(error: &kube::Error) -> bool {
+    matches!(error, kube::Error::Api(refused) if matches!(refused.code, 400 | 413 | 422))
+}
+
+/// The status without the parts whose size the pod's author chooses.
+fn brief(mut status: PodStatus) -> PodStatus {
+    let cut = |text: &mut String| text.truncate(text.floor_char_boundary(BRIEF_TEXT_BYTES_MAX));
+    (status.resources, status.allocated_resources) = (None, None);
+    let conditions = status.conditions.iter_mut().flatten();
+    conditions.flat_map(|condition| &mut condition.message).chain(&mut status.message).for_each(cut);
+    let lists =
+        [&mut status.container_statuses, &mut status.init_container_statuses, &mut status.ephemeral_container_statuses];
+    for container in lists.into_iter().flatten().flatten() {
+        (container.volume_mounts, container.user, container.resources) = (None, None, None);
+        (container.allocated_resources, container.allocated_resources_status) = (None, None);
+        cut(&mut container.image);
+        for state in container.state.iter_mut().chain(&mut container.last_state) {
+            state.waiting.iter_mut().flat_map(|waiting| &mut waiting.message).for_each(cut);
+            state.terminated.iter_mut().flat_map(|terminated| &mut terminated.message).for_each(cut);
+        }
+    }
+    status
+}
+
+async fn patch(client: &kube::Client, pod: &Pod, status: &PodStatus) -> Result<Option<Pod>, kube::Error> {
     let Some(changes) = changes(pod.status.as_ref(), status) else { return Ok(None) };
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let name = pod.metadata.name.as_deref().unwrap_or_default();
@@ -152,5 +200,22 @@ mod tests {
             })
         );
         assert_eq!(changes(Some(&new), &new), None);
+    }
+
+    #[tokio::test]
+    async fn the_address_is_written_if_the_status_is_too_large() {
+        let pod: Pod = skep_codec::from_value(json!({"metadata": {"namespace": "n", "name": "p"}})).unwrap();
+        let whole = status(json!({"podIP": "10.42.0.2", "containerStatuses": [{"image": "i".repeat(1024)}]}));
+        for (room, image_len) in [(2048, Some(1024)), (1024, Some(BRIEF_TEXT_BYTES_MAX)), (128, None)] {
+            let echo = move |request: http::Request<kube::client::Body>| async move {
+                let patch = request.into_body().collect_bytes().await.unwrap();
+                let (code, body) = if patch.len() > room { (413, r#"{"code": 413}"#.into()) } else { (200, patch) };
+                http::Response::builder().status(code).body(kube::client::Body::from(body))
+            };
+            let client = kube::Client::new(tower::service_fn(echo), "n");
+            let written = report(&client, &pod, &whole).await.unwrap().unwrap().status.unwrap();
+            assert_eq!(written.pod_ip, whole.pod_ip);
+            assert_eq!(written.container_statuses.map(|all| all[0].image.len()), image_len);
+        }
     }
 }

@@ -95,6 +95,7 @@ pub(crate) async fn start(
         config: Some(config),
         sandbox_config: Some(sandbox),
     };
+    let permit = crate::pools::STARTS.acquire(&key.namespace).await;
     let created = context.cri.create_container(request).await;
     drop(alone);
     let id = created.map_err(|error| refused("CreateContainerError", error.message()))?.container_id;
@@ -107,6 +108,7 @@ pub(crate) async fn start(
     }
     context.recorder.normal(&pod, at, "Created", "Container created");
     let started = context.cri.start_container(v1::StartContainerRequest { container_id: id.clone() }).await;
+    drop(permit);
     started.map_err(|error| refused("RunContainerError", error.message()))?;
     context.recorder.normal(&pod, at, "Started", "Container started");
     let post_start = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.clone());

@@ -350,9 +350,9 @@ impl Worker {
             Ok(Some(pod)) if newer(&pod, &self.pod) => self.set_pod(pod),
             Ok(_) => {}
             Err(error) if gone(&error) => tracing::debug!(pod = %self.key, "pod was deleted; skipping status update"),
-            // The pod may be too large to get a status. That must not keep it from being deleted.
-            Err(kube::Error::Api(refused)) if matches!(refused.code, 400 | 413 | 422) => {
-                tracing::warn!(pod = %self.key, error = refused.message, "API server rejected the pod's status");
+            // A policy may refuse any status. That must not keep the pod from being deleted.
+            Err(error) if report::is_refused(&error) => {
+                tracing::warn!(pod = %self.key, %error, "API server rejected the pod's status");
             }
             Err(error) => {
                 tracing::warn!(pod = %self.key, %error, "failed to update pod status");

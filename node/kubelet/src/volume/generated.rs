@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use skep_cri::tree_usage;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Mutex;
 
 use super::claim::Source;
 use super::plugin::{MountRequest, PLUGINS, VolumePlugin, records};
@@ -15,15 +15,13 @@ use super::usage::{Usage, of_directory};
 use super::{Error, atomic_writer, blocking, empty_dir, file, make_dir, mount, nested, payload, source, trust_bundle};
 use crate::budget::Budget;
 use crate::context::SharedContext;
+use crate::pools::PAYLOADS;
 
 /// The files in all `configMap`, `secret`, `downwardAPI` and `projected` volumes of a pod. Each
 /// file and directory counts 1 KiB more. Beyond the limit, a volume is not mounted or no longer
 /// updated, and the pod gets an Event.
 #[doc(alias = "limit")]
 const POD_VOLUME_FILES_BYTES_MAX: usize = 64 << 20;
-
-/// The payloads of all pods that may be in memory at once.
-static PAYLOADS: Semaphore = Semaphore::const_new(4);
 
 /// Space used by a pod's generated volumes. They take turns, so that only one payload is in memory.
 #[derive(Default)]
@@ -107,7 +105,7 @@ impl Generated {
         let mut credentials = source::tokens(request).await?;
         credentials.extend(certificates);
         let bundles = context.trust_bundles.synced(volume).await.map_err(failed)?;
-        let _permit = PAYLOADS.acquire().await;
+        let permit = PAYLOADS.acquire(&request.key.namespace).await;
         if let Some(bundles) = &bundles {
             credentials.extend(trust_bundle::files(bundles, volume, trust_bundles).map_err(failed)?);
         }
@@ -121,6 +119,7 @@ impl Generated {
         let is_new = !request.is_mounted;
         let size_bytes = self.is_in_memory().then(|| empty_dir::memory_bytes(request, None));
         blocking(move || {
+            let _permit = permit;
             if is_new {
                 make_dir(&path, 0o777)?;
                 if let Some(size_bytes) = size_bytes {

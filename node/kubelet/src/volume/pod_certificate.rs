@@ -44,7 +44,6 @@ type Slot = Arc<tokio::sync::Mutex<State>>;
 #[derive(Default)]
 pub(crate) struct PodCertificates {
     pods: Arc<Pods>,
-    keys: Arc<key::Queue>,
     /// The node's requests. The watch starts when the first pod needs it.
     requests: OnceLock<(Informer<PodCertificateRequest>, DropGuard)>,
 }
@@ -211,8 +210,7 @@ async fn advance(
     state: &mut State,
 ) -> Result<(), String> {
     if state.needs_request(Timestamp::now()) {
-        let generate =
-            || key::generate(&request.context.pod_certificates.keys, &request.key.namespace, &source.key_type);
+        let generate = || key::generate(&request.key.namespace, &source.key_type);
         let key = state.next_key.get_or_insert_with(generate).clone();
         let key = tokio::time::timeout(STEP_TIMEOUT, key).await;
         let key = key.map_err(|_| format!("waiting for the node to generate an {} key", source.key_type))?;

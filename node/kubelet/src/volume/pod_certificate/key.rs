@@ -9,10 +9,9 @@ use futures::future::{BoxFuture, Shared};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384};
 use ring::rand::SystemRandom;
 use rsa::pkcs8::EncodePrivateKey as _;
-use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::locks::Locks;
+use crate::pools::RSA_KEYS;
 
 /// An Ed25519 key in version 1 of PKCS#8, up to its seed (RFC 8410, 7). ring writes version 2,
 /// which OpenSSL 3.0 cannot read.
@@ -21,30 +20,16 @@ const ED25519_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70
 /// A key that is generated in the background. Dropping it gives up its place in the queue.
 pub(super) type NextKey = Shared<BoxFuture<'static, Result<Arc<Key>, String>>>;
 
-/// The queue for RSA keys, which take seconds of CPU time. The node generates one at a time, and
-/// namespaces take turns.
-#[derive(Default)]
-pub(super) struct Queue {
-    namespaces: Locks,
-    node: Arc<Mutex<()>>,
-}
-
-impl Queue {
-    async fn turn(&self, namespace: &str) -> [OwnedMutexGuard<()>; 2] {
-        [self.namespaces.lock(namespace).await, Arc::clone(&self.node).lock_owned().await]
-    }
-}
-
 /// A private key and an empty PKCS#10 request that it has signed, both in DER.
 pub(super) struct Key {
     pub(super) pkcs8: Vec<u8>,
     pub(super) request: Vec<u8>,
 }
 
-pub(super) fn generate(queue: &Arc<Queue>, namespace: &str, key_type: &str) -> NextKey {
-    let (queue, namespace, key_type) = (Arc::clone(queue), namespace.to_owned(), key_type.to_owned());
+pub(super) fn generate(namespace: &str, key_type: &str) -> NextKey {
+    let (namespace, key_type) = (namespace.to_owned(), key_type.to_owned());
     let task = AbortOnDropHandle::new(tokio::spawn(async move {
-        let turn = if key_type.starts_with("RSA") { Some(queue.turn(&namespace).await) } else { None };
+        let turn = if key_type.starts_with("RSA") { RSA_KEYS.acquire(&namespace).await } else { None };
         let generated = tokio::task::spawn_blocking(move || {
             let _turn = turn;
             generate_blocking(&key_type)
@@ -79,23 +64,4 @@ fn generate_blocking(key_type: &str) -> Result<Key> {
 fn generate_rsa(bits: usize) -> Result<Vec<u8>> {
     let key = rsa::PrivateKey::new(&mut rand::rng(), bits).map_err(|error| anyhow!("{error}"))?;
     Ok(key.to_pkcs8_der().map_err(|error| anyhow!("{error}"))?.as_bytes().to_vec())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::pin::pin;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn namespaces_take_turns() {
-        let queue = Queue::default();
-        let first = queue.turn("a").await;
-        let (mut second, mut other) = (pin!(queue.turn("a")), pin!(queue.turn("b")));
-        assert!(second.as_mut().now_or_never().is_none() && other.as_mut().now_or_never().is_none());
-        drop(first);
-        assert!(second.as_mut().now_or_never().is_none());
-        assert!(other.now_or_never().is_some());
-        assert!(second.now_or_never().is_some());
-    }
 }
