@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::api::ObjectMeta;
-use skep_informer::{Index, Informers};
+use skep_informer::{Change, Index, Informers};
 use skep_kubernetes::selector::matches_map;
 use skep_reconcile::WorkQueue;
 
@@ -63,7 +63,7 @@ impl Selection {
         let (index, queue) = (self.by_selector.clone(), queue.clone());
         self.pods_by_label.pods.informer().on_change(move |change| {
             if endpoint_changed(change.old.as_ref(), change.new.as_ref()) {
-                for pod in change.each().map(|pod| &pod.metadata) {
+                for pod in label_sets(change) {
                     let (count, index) = (keys(pod).map(|key| index.len(&key)).sum(), index.clone());
                     queue.add_selecting(pod, count, "Pod", move |pod| services_of(&index, pod));
                 }
@@ -76,6 +76,13 @@ impl Selection {
         let Some(selector) = managed_selector(service) else { return Vec::new() };
         self.pods_by_label.matching(namespace(service), selector)
     }
+}
+
+/// The pod before and after a change, or only once if its labels are the same.
+pub(crate) fn label_sets(change: &Change<Pod>) -> Vec<&ObjectMeta> {
+    let mut versions = Vec::from_iter(change.each().map(|pod| &pod.metadata));
+    versions.dedup_by(|a, b| a.labels == b.labels);
+    versions
 }
 
 fn services_of(by_selector: &Index<Service>, pod: &ObjectMeta) -> Vec<ObjectKey> {

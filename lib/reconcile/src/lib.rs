@@ -8,7 +8,7 @@
 //!   again afterwards;
 //! * the controller gets only the key; the cause is only logged;
 //! * the queue holds each key at most once, and at most [`Options::queue_len_max`] keys of a
-//!   namespace; an overflow causes a resync of all [`Reconciler::keys`];
+//!   namespace; an overflow causes a resync of its [`Reconciler::keys`];
 //! * namespaces get equal time, and one cannot occupy all of several workers;
 //! * a failed key is retried after a delay that doubles from [`Options::backoff_min`] to
 //!   [`Options::backoff_max`]. After a panic or a timeout it is set aside: changes do not cut the

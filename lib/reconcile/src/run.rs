@@ -16,6 +16,7 @@ use crate::metrics::{METRICS, Outcome, count, queue_labels};
 use crate::offload::Offload;
 use crate::options::Options;
 use crate::reconciler::{Key as _, ReconcileError as _, Reconciler, Requeue};
+use crate::state::Resync;
 use crate::work_queue::WorkQueue;
 
 /// Consecutive failed reconciles of an object. From this number on, the object gets
@@ -89,8 +90,11 @@ impl<R: Reconciler> Dispatcher<R> {
     }
 
     fn dispatch(&mut self) {
-        if self.queue.with(|state| state.take_resync()) {
-            let keys = self.reconciler.keys();
+        if let Some(resync) = self.queue.with(|state| state.take_resync()) {
+            let mut keys = self.reconciler.keys();
+            if let Resync::Namespaces(stale) = resync {
+                keys.retain(|key| stale.contains(key.namespace()));
+            }
             self.queue.with(|state| state.set_backlog(keys, Instant::now()));
         }
         while self.tasks.len() < self.options.workers_total() {

@@ -23,6 +23,13 @@ enum KeyState {
     ProcessingAndDirty(Cause, Instant),
 }
 
+/// The keys that a resync covers.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Resync {
+    All,
+    Namespaces(HashSet<String>),
+}
+
 pub(crate) struct State<K> {
     len_max: usize,
     keys: HashMap<K, KeyState>,
@@ -45,6 +52,8 @@ pub(crate) struct State<K> {
     /// The backlog's turns of the keys that it has queued, so that it queues only a few at a time.
     backlog_turns: HashMap<K, Turn>,
     resync: bool,
+    /// The namespaces that need a resync of their own.
+    stale: HashSet<String>,
 }
 
 impl<K: Key> State<K> {
@@ -66,6 +75,7 @@ impl<K: Key> State<K> {
             backlog: FairQueue::new(workers),
             backlog_turns: HashMap::new(),
             resync: false,
+            stale: HashSet::new(),
         }
     }
 
@@ -74,7 +84,7 @@ impl<K: Key> State<K> {
             Some(KeyState::Queued(..) | KeyState::ProcessingAndDirty(..)) => {}
             Some(state @ KeyState::Processing) => *state = KeyState::ProcessingAndDirty(cause, now),
             None if self.set_aside.contains(&key) => {}
-            None if self.waiting.len_of(key.namespace()) >= self.len_max => self.request_resync(),
+            None if self.waiting.len_of(key.namespace()) >= self.len_max => self.mark_stale(key.namespace()),
             None => self.enqueue(key, cause, now),
         }
     }
@@ -111,13 +121,27 @@ impl<K: Key> State<K> {
         self.resync = true;
     }
 
-    /// Whether a resync is due now. The previous one must be finished first.
-    pub(crate) fn take_resync(&mut self) -> bool {
-        self.resync && self.backlog.is_empty() && self.waiting.len() < self.len_max && std::mem::take(&mut self.resync)
+    /// Requests a resync of one namespace.
+    pub(crate) fn mark_stale(&mut self, namespace: &str) {
+        self.stale.insert(namespace.to_owned());
     }
 
+    /// The resync that is due now. A stale namespace must first finish its previous one.
+    pub(crate) fn take_resync(&mut self) -> Option<Resync> {
+        if std::mem::take(&mut self.resync) {
+            return Some(Resync::All);
+        }
+        let is_due = |it: &String| self.backlog.len_of(it) == 0 && self.waiting.len_of(it) < self.len_max;
+        let due: HashSet<String> = self.stale.extract_if(is_due).collect();
+        (!due.is_empty()).then_some(Resync::Namespaces(due))
+    }
+
+    /// Begins a resync. A namespace that is still in one becomes stale instead.
     pub(crate) fn set_backlog(&mut self, keys: Vec<K>, now: Instant) {
-        keys.iter().rev().for_each(|key| self.backlog.push(key.namespace(), (key.clone(), now)));
+        let (idle, busy): (Vec<K>, Vec<K>) =
+            keys.into_iter().partition(|key| self.backlog.len_of(key.namespace()) == 0);
+        busy.iter().for_each(|key| self.mark_stale(key.namespace()));
+        idle.iter().rev().for_each(|key| self.backlog.push(key.namespace(), (key.clone(), now)));
     }
 
     /// The next key to process, and when it was added. Queued keys have priority over those of a
@@ -267,9 +291,9 @@ mod tests {
         for key in ["a", "b", "c"] {
             state.add(key, "event", now);
         }
-        assert!(!state.take_resync(), "no room yet");
+        assert!(state.take_resync().is_none(), "no room yet");
         assert!(state.next(now).is_some());
-        assert!(state.take_resync());
+        assert!(state.take_resync().is_some());
         state.set_backlog(vec!["c", "b", "a"], now);
         assert_eq!(state.next(now), Some(("b", "event", now)));
         assert_eq!(state.next(now), Some(("c", "resync", now)), "a and b run already");
@@ -301,7 +325,11 @@ mod tests {
         }
         let order: Vec<_> = std::iter::from_fn(|| state.next(now)).map(|(key, ..)| key.0).collect();
         assert_eq!(order, ["a1", "b1", "c1", "a2", "b2", "a3"]);
-        assert!(state.take_resync());
+        state.set_backlog(vec![Namespaced("b3")], now);
+        state.set_backlog(vec![Namespaced("b3")], now);
+        assert_eq!(state.take_resync(), Some(Resync::Namespaces(["a".to_owned()].into())), "b is still in one");
+        assert!(state.next(now).is_some());
+        assert_eq!(state.take_resync(), Some(Resync::Namespaces(["b".to_owned()].into())));
     }
 
     #[test]

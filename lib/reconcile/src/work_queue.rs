@@ -63,11 +63,12 @@ impl<K: Key> WorkQueue<K> {
         let (namespace, labels) = (object.namespace.clone(), object.labels.clone());
         let (queue, object) = (self.clone(), ObjectMeta { namespace, labels, ..ObjectMeta::default() });
         tokio::spawn(async move {
-            let permit = queue.shared.searches.acquire(object.namespace.as_deref().unwrap_or_default()).await;
-            let Ok(_permit) = permit else { return queue.resync() };
+            let namespace = object.namespace.clone().unwrap_or_default();
+            let resync = || queue.change(|state| state.mark_stale(&namespace));
+            let Ok(_permit) = queue.shared.searches.acquire(&namespace).await else { return resync() };
             match tokio::task::spawn_blocking(move || search(&object)).await {
                 Ok(keys) => keys.into_iter().for_each(|key| queue.add(key, cause)),
-                Err(_) => queue.resync(),
+                Err(_) => resync(),
             }
         });
     }

@@ -3,11 +3,13 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
+use std::task::Poll;
 use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, RecordType};
 use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig, ResolverOpts};
+use hickory_resolver::lookup::Lookup;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError, NoRecords};
 use hickory_resolver::{Resolver, TokioResolver};
@@ -26,7 +28,8 @@ const TIMEOUT_BROKEN: Duration = Duration::from_millis(300);
 #[doc(alias = "limit")]
 const CACHE_LEN_MAX: u64 = 4_096;
 /// The queries of a node that wait for upstream DNS servers, and at most 1/4 of the limit of open
-/// files. One namespace can have a quarter of them. Further ones wait, and then get SERVFAIL.
+/// files. One namespace can have 1/16 of them for each set of servers. Further ones wait, and then
+/// get SERVFAIL.
 #[doc(alias = "limit")]
 const UPSTREAM_QUERIES_MAX: usize = 4_096;
 /// The maximum cache TTL, for positive and for negative answers.
@@ -35,7 +38,7 @@ const NEGATIVE_TTL_MAX: Duration = Duration::from_secs(30);
 
 static QUERIES: LazyLock<FairPool> = LazyLock::new(|| {
     let permits = within_file_limit(UPSTREAM_QUERIES_MAX, 4);
-    FairPool::new(PoolLimits { permits, tenant_permits: permits / 4, tenant_waiters: permits })
+    FairPool::new(PoolLimits { permits, tenant_permits: permits / 16, tenant_waiters: permits })
 });
 
 /// The servers for a domain and all names below it.
@@ -58,6 +61,8 @@ pub(crate) struct Upstreams {
 
 /// DNS servers for the same set of names.
 struct Group {
+    /// The servers, as text.
+    id: String,
     /// `None` without servers.
     resolver: Option<TokioResolver>,
     /// Whether the last query got no response.
@@ -91,6 +96,7 @@ impl Upstreams {
 
 impl Group {
     fn new(servers: &[SocketAddr]) -> Self {
+        let id = format!("{servers:?}");
         let mut options = ResolverOpts::default();
         options.timeout = TIMEOUT;
         options.attempts = 0;
@@ -107,38 +113,51 @@ impl Group {
             })
         };
         let resolver = if servers.is_empty() { None } else { build(servers).ok() };
-        Self { resolver, is_broken: Arc::default() }
+        Self { id, resolver, is_broken: Arc::default() }
     }
 
     async fn lookup(&self, namespace: &str, name: &Name, kind: RecordType) -> Reply {
         // Without servers, no other names exist. An error would make clients try for seconds.
         let Some(resolver) = self.resolver.clone() else { return Reply::empty(ResponseCode::NXDomain) };
         let timeout = if self.is_broken.load(Ordering::Relaxed) { TIMEOUT_BROKEN } else { TIMEOUT };
-        let Ok(Ok(permit)) = tokio::time::timeout(TIMEOUT_BROKEN, QUERIES.acquire(namespace)).await else {
+        let (name, is_broken) = (name.clone(), Arc::clone(&self.is_broken));
+        let mut lookup = Box::pin(async move { resolver.lookup(name, kind).await });
+        // A cached answer needs no permit.
+        if let Poll::Ready(found) = std::future::poll_fn(|context| Poll::Ready(lookup.as_mut().poll(context))).await {
+            return reply(found);
+        }
+        let tenant = format!("{namespace} {}", self.id);
+        let Ok(Ok(permit)) = tokio::time::timeout(TIMEOUT_BROKEN, QUERIES.acquire(&tenant)).await else {
             return Reply::empty(ResponseCode::ServFail);
         };
-        let (name, is_broken) = (name.clone(), Arc::clone(&self.is_broken));
         // A task of its own: a late answer still shows that the servers work, and gets into the
         // cache.
         let asked = tokio::spawn(async move {
-            let found = resolver.lookup(name, kind).await;
+            let found = lookup.await;
             drop(permit);
             let silent = matches!(found, Err(NetError::Timeout | NetError::NoConnections | NetError::Io(_)));
             is_broken.store(silent, Ordering::Relaxed);
             found
         });
         match tokio::time::timeout(timeout, asked).await {
-            Ok(Ok(Ok(found))) => Reply { answers: found.answers().to_vec(), ..Reply::default() },
-            Ok(Ok(Err(NetError::Dns(DnsError::NoRecordsFound(NoRecords { response_code, soa, .. }))))) => {
-                let authorities = soa.into_iter().map(|soa| soa.into_record_of_rdata()).collect();
-                Reply { code: response_code, authorities, ..Reply::default() }
-            }
+            Ok(Ok(found)) => reply(found),
             Ok(_) => Reply::empty(ResponseCode::ServFail),
             Err(_) => {
                 self.is_broken.store(true, Ordering::Relaxed);
                 Reply::empty(ResponseCode::ServFail)
             }
         }
+    }
+}
+
+fn reply(found: Result<Lookup, NetError>) -> Reply {
+    match found {
+        Ok(found) => Reply { answers: found.answers().to_vec(), ..Reply::default() },
+        Err(NetError::Dns(DnsError::NoRecordsFound(NoRecords { response_code, soa, .. }))) => {
+            let authorities = soa.into_iter().map(|soa| soa.into_record_of_rdata()).collect();
+            Reply { code: response_code, authorities, ..Reply::default() }
+        }
+        Err(_) => Reply::empty(ResponseCode::ServFail),
     }
 }
 

@@ -15,7 +15,7 @@ use skep_cri::v1;
 
 use crate::context::Context;
 use crate::pod::PodKey;
-use crate::pools::PULLS;
+use crate::pools::{PULLS, PULLS_OF_IMAGE};
 use crate::volume;
 
 pub(crate) use providers::Providers;
@@ -125,7 +125,8 @@ async fn pull(
     };
     let remembered = |error: std::io::Error| failed(format!("failed to record the image pull: {error}"));
     context.pulls.start(reference).map_err(remembered)?;
-    let _permit = PULLS.acquire(pod.metadata.namespace.as_deref().unwrap_or_default()).await;
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let _permits = (PULLS_OF_IMAGE.acquire(&format!("{namespace}/{reference}")).await, PULLS.acquire(namespace).await);
     let own = credentials.len();
     let credentials = [credentials, context.providers.credentials(reference).await].concat();
     let used = pull_with_any(context, reference, &credentials, sandbox).await.map_err(failed)?;

@@ -14,6 +14,8 @@ const NAMESPACE_PULLS_MAX: usize = 16;
 const NAMESPACE_STARTS_MAX: usize = 16;
 
 pub(crate) static PULLS: Pool = Pool::new::<{ 8 * NAMESPACE_PULLS_MAX }, NAMESPACE_PULLS_MAX>();
+/// By namespace and image, so that the replicas of one workload leave pulls to the others.
+pub(crate) static PULLS_OF_IMAGE: Pool = Pool::new::<{ usize::MAX }, { NAMESPACE_PULLS_MAX / 4 }>();
 pub(crate) static STARTS: Pool = Pool::new::<{ 4 * NAMESPACE_STARTS_MAX }, NAMESPACE_STARTS_MAX>();
 /// The payloads of generated volumes that are in memory.
 pub(crate) static PAYLOADS: Pool = Pool::new::<4, 2>();

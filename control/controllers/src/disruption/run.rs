@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, Writable, name, namespace, with_keys_of};
 use crate::owner::controller_of;
 use crate::scale::{Resources, ScaleError};
-use crate::selection::PodsByLabel;
+use crate::selection::{PodsByLabel, label_sets};
 
 pub(crate) async fn run(context: Context) {
     let controller = Controller {
@@ -33,11 +33,7 @@ pub(crate) async fn run(context: Context) {
     let queue = context.queue::<Controller>("disruption");
     controller.budgets.enqueue_on_change(&queue, "PodDisruptionBudget");
     let enqueue = controller.budgets.enqueuer_of_selecting(&queue, "Pod", covers);
-    controller
-        .pods_by_label
-        .pods
-        .informer()
-        .on_change(move |change| change.each().for_each(|pod| enqueue(&pod.metadata)));
+    controller.pods_by_label.pods.informer().on_change(move |change| label_sets(change).into_iter().for_each(&enqueue));
     controller.watch_workloads(&controller.deployments, &queue);
     controller.watch_workloads(&controller.replica_sets, &queue);
     controller.watch_workloads(&controller.replication_controllers, &queue);

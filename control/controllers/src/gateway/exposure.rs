@@ -109,10 +109,18 @@ pub(super) fn plan(caches: &Caches, key: &Key, exposure: &Exposure) -> Vec<Write
     let mut external: BTreeSet<String> = ready.flat_map(|endpoint| endpoint.addresses.clone()).collect();
     let is_pooled = is_pooled(caches, held.as_deref().unwrap_or(&service(key, exposure, BTreeSet::new())));
     let is_forwarding = !exposure.forwarded.is_empty();
-    if is_balanced || is_pooled || is_forwarding || !may_use_node_addresses(caches, key, &exposure.sockets) {
+    let has_port = |port: &u16| may_use_node_addresses(caches, key, *port);
+    let (usable, taken): (Vec<u16>, Vec<u16>) = exposure.sockets.iter().map(|socket| socket.port).partition(has_port);
+    // Any tenant's Ingress can open a port, which must not cost all Ingresses the other one.
+    let is_refused = if *key == Key::Ingresses { !usable.contains(&WEB_PORTS[0]) } else { !taken.is_empty() };
+    if is_balanced || is_pooled || is_forwarding || is_refused {
         external.clear();
     }
-    let wanted = (is_forwarding || !exposure.sockets.is_empty()).then(|| service(key, exposure, external));
+    let mut wanted = (is_forwarding || !exposure.sockets.is_empty()).then(|| service(key, exposure, external));
+    let on_nodes = wanted.as_mut().and_then(|service| service.spec.as_mut()).filter(|spec| spec.external_ips.is_some());
+    if let Some(ports) = on_nodes.and_then(|spec| spec.ports.as_mut()) {
+        ports.retain(|port| usable.iter().any(|number| i32::from(*number) == port.port));
+    }
     let mut writes = Vec::new();
     for held in caches.slices_made.get(&key.to_string()) {
         if namespace(held.as_ref()) == service_key(key).namespace {
@@ -133,15 +141,14 @@ pub(super) fn plan(caches: &Caches, key: &Key, exposure: &Exposure) -> Vec<Write
 
 /// Without a load balancer provider, the first key that asks for a web port gets it on the nodes.
 /// The record of that is a node's address in its Service, which admission lets no tenant write.
-fn may_use_node_addresses(caches: &Caches, key: &Key, sockets: &BTreeSet<Socket>) -> bool {
+fn may_use_node_addresses(caches: &Caches, key: &Key, port: u16) -> bool {
     let has_same_port = |other: &Arc<Service>| {
         let mut ports = other.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
         Key::of(&other.metadata).as_ref() != Some(key)
             && external_ips(other).iter().any(|ip| caches.nodes_by_address.len(ip) > 0)
-            && ports.any(|port| sockets.iter().any(|socket| i32::from(socket.port) == port.port))
+            && ports.any(|held| held.port == i32::from(port))
     };
-    sockets.iter().all(|socket| WEB_PORTS.contains(&socket.port))
-        && !caches.services_made.get(MADE).iter().any(has_same_port)
+    WEB_PORTS.contains(&port) && !caches.services_made.get(MADE).iter().any(has_same_port)
 }
 
 fn port_name(port: u16, protocol: &str) -> Option<String> {

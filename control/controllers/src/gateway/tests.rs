@@ -71,7 +71,7 @@ fn grant(from: &str, to: &str, name: &str) -> Value {
 async fn neither_a_tenant_nor_a_node_removes_the_address_of_ingresses() {
     let caches = caches();
     put(&caches.ingress_classes, "/skep", json!({"spec": {"controller": GATEWAY_CONTROLLER}}));
-    put(&caches.ingresses, "a/web", json!({"spec": {"ingressClassName": "skep"}}));
+    put(&caches.ingresses, "a/web", json!({"spec": {"ingressClassName": "skep", "tls": [{"secretName": "s"}]}}));
     let nodes = [("a", "192.0.2.1", None), ("b", "192.0.2.2", Some("test://b")), ("c", "127.0.0.1", None)];
     for (name, ip, provider) in nodes {
         let report = json!({"ingresses:80": [format!("{ip}:62000")]}).to_string();
@@ -82,21 +82,23 @@ async fn neither_a_tenant_nor_a_node_removes_the_address_of_ingresses() {
     }
     let subjects = nodes.map(|(name, ..)| json!({"kind": "User", "name": format!("system:node:{name}")}));
     put(&caches.bindings, "skep-ingress/skep:ingress-proxy", json!({"subjects": subjects}));
-    for (service, source, ip, expected) in [
-        ("skep-ingress/ingress", "ingresses", "192.0.2.9", "192.0.2.1"),
-        ("a/s", "gateway/a/g", "198.51.100.1", "192.0.2.1"),
-        ("a/s", "gateway/b/g", "192.0.2.1", "192.0.2.1"),
-        // Only the controller can write this one.
-        ("a/s", "gateway/a/g", "192.0.2.1", ""),
+    for (service, source, ip, port, expected) in [
+        ("skep-ingress/ingress", "ingresses", "192.0.2.9", 80, ("192.0.2.1", 2)),
+        ("a/s", "gateway/a/g", "198.51.100.1", 80, ("192.0.2.1", 2)),
+        ("a/s", "gateway/b/g", "192.0.2.1", 80, ("192.0.2.1", 2)),
+        // Only the controller can write these.
+        ("a/s", "gateway/a/g", "192.0.2.1", 443, ("192.0.2.1", 1)),
+        ("a/s", "gateway/a/g", "192.0.2.1", 80, ("", 2)),
     ] {
         let object = json!({"metadata": {"annotations": {"ingress.skep.io/source": source}},
-            "spec": {"externalIPs": [ip], "ports": [{"port": 80}]}});
+            "spec": {"externalIPs": [ip], "ports": [{"port": port}]}});
         put(&caches.services, service, object);
         let Some(Write::Service(change)) = plan(&caches, &Key::Ingresses, Timestamp::UNIX_EPOCH).pop() else {
             panic!()
         };
         let Change::Replace(written) = *change else { panic!() };
-        assert_eq!(super::exposure::external_ips(&written).join(" "), expected, "{source} {ip}");
+        let addresses = super::exposure::external_ips(&written).join(" ");
+        assert_eq!((addresses.as_str(), written.spec.unwrap().ports.unwrap().len()), expected, "{source} {ip}");
     }
 }
 

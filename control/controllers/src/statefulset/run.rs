@@ -41,12 +41,10 @@ pub(crate) async fn run(context: Context) {
         }
     });
     // A pod may wait until an old claim is gone, or need a new one.
-    let (sets, keys) = (sets.clone(), queue.clone());
+    let enqueue = sets.enqueuer_of_selecting(&queue, "PersistentVolumeClaim", |_, _| true);
     controller.claims.informer().on_change(move |change| {
         if let (Some(gone), None) = (&change.old, &change.new) {
-            for set in sets.list(namespace(gone.as_ref())) {
-                keys.add(ObjectKey::of(set.as_ref()), "PersistentVolumeClaim");
-            }
+            enqueue(&gone.metadata);
         }
     });
     context.run(controller, queue).await;

@@ -25,8 +25,8 @@ const FIELDS: [&str; 15] = [
     "ephemeralContainerStatuses",
 ];
 
-/// Each message and image name in a pod's status, if the API server refuses the whole status. Its
-/// mounts and resources are then left out, and if that is refused too, its containers.
+/// Each message and image name in a pod's status, if the whole status is too large. Its mounts and
+/// resources are then left out, and if that is not enough, its containers.
 #[doc(alias = "limit")]
 const BRIEF_TEXT_BYTES_MAX: usize = 256;
 
@@ -42,14 +42,24 @@ pub(crate) async fn report(client: &kube::Client, pod: &Pod, status: &PodStatus)
     };
     let (namespace, name) = (&pod.metadata.namespace, &pod.metadata.name);
     tracing::warn!(namespace, name, %error, "API server rejected the pod's status; writing a shorter one");
-    let mut status = brief(status.clone());
-    match patch(client, pod, &status).await {
-        Err(error) if is_refused(&error) => {}
-        result => return result,
+    let is_too_large =
+        matches!(&error, kube::Error::Api(it) if it.code == 413 || it.message.contains("too many items"));
+    let with_containers_of = |from: PodStatus| PodStatus {
+        container_statuses: from.container_statuses,
+        init_container_statuses: from.init_container_statuses,
+        ephemeral_container_statuses: from.ephemeral_container_statuses,
+        ..if is_too_large { brief(status.clone()) } else { status.clone() }
+    };
+    // A restarted kubelet reads the stored container statuses, so they are removed last.
+    let stored = pod.status.clone().unwrap_or_default();
+    let choices = if is_too_large { vec![brief(status.clone()), stored, PodStatus::default()] } else { vec![stored] };
+    for containers in choices {
+        match patch(client, pod, &with_containers_of(containers)).await {
+            Err(error) if is_refused(&error) => {}
+            result => return result,
+        }
     }
-    (status.container_statuses, status.init_container_statuses, status.ephemeral_container_statuses) =
-        (None, None, None);
-    patch(client, pod, &status).await
+    Err(error)
 }
 
 /// Whether a retry with the same status would fail again.
