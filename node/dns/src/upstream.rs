@@ -1,17 +1,21 @@
 //! Names outside the cluster: the node's own DNS servers, and those of stub domains.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::task::Poll;
 use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, RecordType};
 use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig, ResolverOpts};
+use hickory_resolver::lookup::Lookup;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError, NoRecords};
 use hickory_resolver::{Resolver, TokioResolver};
 use serde::{Deserialize, Serialize};
+use skep_fair::{FairPool, PoolLimits};
+use skep_https::within_file_limit;
 
 use crate::message::Reply;
 use crate::pressure::CacheUsage;
@@ -20,11 +24,23 @@ use crate::pressure::CacheUsage;
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout while the servers are unresponsive.
 const TIMEOUT_BROKEN: Duration = Duration::from_millis(300);
-/// The number of cached answers. A usual one takes about 500 bytes.
-pub(crate) const CACHE_LEN_MAX: u64 = 10_000;
+/// The answers of upstream DNS servers that a node caches for one namespace. Beyond this, rarely
+/// used ones are dropped.
+#[doc(alias = "limit")]
+pub(crate) const CACHE_LEN_MAX: u64 = 4_096;
+/// The queries of a node that wait for upstream DNS servers, and at most 1/4 of the limit of open
+/// files. One namespace can have 1/16 of them for each set of servers. Further ones wait, and then
+/// get SERVFAIL.
+#[doc(alias = "limit")]
+const UPSTREAM_QUERIES_MAX: usize = 4_096;
 /// The maximum cache TTL, for positive and for negative answers.
 const TTL_MAX: Duration = Duration::from_secs(3_600);
 const NEGATIVE_TTL_MAX: Duration = Duration::from_secs(30);
+
+static QUERIES: LazyLock<FairPool> = LazyLock::new(|| {
+    let permits = within_file_limit(UPSTREAM_QUERIES_MAX, 4);
+    FairPool::new(PoolLimits { permits, tenant_permits: permits / 16, tenant_waiters: permits })
+});
 
 /// The servers for a domain and all names below it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +52,8 @@ pub struct Stub {
     pub servers: Vec<SocketAddr>,
 }
 
-/// The DNS servers for all names outside the cluster, with a cache for each group.
+/// The DNS servers for all names outside the cluster, with a cache for each group. Each namespace
+/// has its own, since a client can fill the cache, and ask for names that time out.
 pub(crate) struct Upstreams {
     default: Group,
     /// The longest domain first.
@@ -45,6 +62,8 @@ pub(crate) struct Upstreams {
 
 /// DNS servers for the same set of names.
 struct Group {
+    /// The servers, as text.
+    id: String,
     /// `None` without servers.
     resolver: Option<TokioResolver>,
     /// Whether the last query got no response.
@@ -65,10 +84,10 @@ impl Upstreams {
     }
 
     /// Asks the servers of a name, or the cache. If they do not answer, the code is `ServFail`.
-    pub(crate) async fn lookup(&self, name: &Name, kind: RecordType) -> Reply {
+    pub(crate) async fn lookup(&self, namespace: &str, name: &Name, kind: RecordType) -> Reply {
         let stub = self.stubs.iter().find(|(domain, _)| domain.zone_of(name));
         let group = stub.map_or(&self.default, |(_, group)| group);
-        let reply = group.lookup(name, kind).await;
+        let reply = group.lookup(namespace, name, kind).await;
         if let Some(ttl_s) = reply.answers.iter().chain(&reply.authorities).map(|record| record.ttl).min() {
             let ttl_max = if reply.answers.is_empty() { NEGATIVE_TTL_MAX } else { TTL_MAX };
             group.usage.record((name, kind), ttl_max.min(Duration::from_secs(ttl_s.into())));
@@ -77,7 +96,7 @@ impl Upstreams {
         // failure of the whole name, and musl waits for 5 s.
         if kind == RecordType::AAAA
             && reply.code == ResponseCode::ServFail
-            && group.lookup(name, RecordType::A).await.code == ResponseCode::NoError
+            && group.lookup(namespace, name, RecordType::A).await.code == ResponseCode::NoError
         {
             return Reply::default();
         }
@@ -87,6 +106,7 @@ impl Upstreams {
 
 impl Group {
     fn new(servers: &[SocketAddr]) -> Self {
+        let id = format!("{servers:?}");
         let mut options = ResolverOpts::default();
         options.timeout = TIMEOUT;
         options.attempts = 0;
@@ -103,34 +123,51 @@ impl Group {
             })
         };
         let resolver = if servers.is_empty() { None } else { build(servers).ok() };
-        Self { resolver, is_broken: Arc::default(), usage: CacheUsage::default() }
+        Self { id, resolver, is_broken: Arc::default(), usage: CacheUsage::default() }
     }
 
-    async fn lookup(&self, name: &Name, kind: RecordType) -> Reply {
+    async fn lookup(&self, namespace: &str, name: &Name, kind: RecordType) -> Reply {
         // Without servers, no other names exist. An error would make clients try for seconds.
         let Some(resolver) = self.resolver.clone() else { return Reply::empty(ResponseCode::NXDomain) };
         let timeout = if self.is_broken.load(Ordering::Relaxed) { TIMEOUT_BROKEN } else { TIMEOUT };
         let (name, is_broken) = (name.clone(), Arc::clone(&self.is_broken));
+        let mut lookup = Box::pin(async move { resolver.lookup(name, kind).await });
+        // A cached answer needs no permit.
+        if let Poll::Ready(found) = std::future::poll_fn(|context| Poll::Ready(lookup.as_mut().poll(context))).await {
+            return reply(found);
+        }
+        let tenant = format!("{namespace} {}", self.id);
+        let Ok(Ok(permit)) = tokio::time::timeout(TIMEOUT_BROKEN, QUERIES.acquire(&tenant)).await else {
+            return Reply::empty(ResponseCode::ServFail);
+        };
         // A task of its own: a late answer still shows that the servers work, and gets into the
         // cache.
         let asked = tokio::spawn(async move {
-            let found = resolver.lookup(name, kind).await;
+            let found = lookup.await;
+            drop(permit);
             let silent = matches!(found, Err(NetError::Timeout | NetError::NoConnections | NetError::Io(_)));
             is_broken.store(silent, Ordering::Relaxed);
             found
         });
         match tokio::time::timeout(timeout, asked).await {
-            Ok(Ok(Ok(found))) => Reply { answers: found.answers().to_vec(), ..Reply::default() },
-            Ok(Ok(Err(NetError::Dns(DnsError::NoRecordsFound(NoRecords { response_code, soa, .. }))))) => {
-                let authorities = soa.into_iter().map(|soa| soa.into_record_of_rdata()).collect();
-                Reply { code: response_code, authorities, ..Reply::default() }
-            }
+            Ok(Ok(found)) => reply(found),
             Ok(_) => Reply::empty(ResponseCode::ServFail),
             Err(_) => {
                 self.is_broken.store(true, Ordering::Relaxed);
                 Reply::empty(ResponseCode::ServFail)
             }
         }
+    }
+}
+
+fn reply(found: Result<Lookup, NetError>) -> Reply {
+    match found {
+        Ok(found) => Reply { answers: found.answers().to_vec(), ..Reply::default() },
+        Err(NetError::Dns(DnsError::NoRecordsFound(NoRecords { response_code, soa, .. }))) => {
+            let authorities = soa.into_iter().map(|soa| soa.into_record_of_rdata()).collect();
+            Reply { code: response_code, authorities, ..Reply::default() }
+        }
+        Err(_) => Reply::empty(ResponseCode::ServFail),
     }
 }
 

@@ -21,7 +21,7 @@ const FLOWS: u8 = 100;
 /// More fragments than the node can hold without eviction.
 const FRAGMENTS: u16 = 1_000;
 /// The size of the DNS server's cache of external names.
-const DNS_CACHE_LEN: u32 = 10_000;
+const DNS_CACHE_LEN: u32 = 4_096;
 /// The same for its answers about the cluster.
 const ANSWER_CACHE_LEN: u32 = 4_096;
 const DNS: &str = "10.96.0.10:53";
