@@ -81,10 +81,12 @@ fn check(ingress: &Ingress) -> Vec<Row> {
     if let Some(Err(why)) = policy.external_auth.map(|auth| auth.check_hosts(&hosts)) {
         rows.push(row("spec.rules".to_owned(), Verdict::Refused, why));
     }
+    let mut budget = skep_httproute::compile_budget();
     for (number, rule) in rules.iter().enumerate() {
         for (index, path) in rule.http.iter().flat_map(|http| &http.paths).enumerate() {
             let invalid =
-                Match::of_ingress(path.path.as_deref().unwrap_or_default(), &path.path_type, &annotations).err();
+                Match::of_ingress(path.path.as_deref().unwrap_or_default(), &path.path_type, &annotations, &mut budget)
+                    .err();
             let resource = path.backend.service.is_none().then(|| "the backend must be a Service".to_owned());
             let field = || format!("spec.rules[{number}].http.paths[{index}]");
             rows.extend(invalid.or(resource).map(|why| row(field(), Verdict::Refused, why)));

@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use skep_fair::FairPool;
 use skep_https::{Account, Quota, within_file_limit};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -69,6 +70,8 @@ pub(crate) struct Limits {
     responses: Quota,
     readers: Readers,
     usage: Mutex<HashMap<Account, Arc<Usage>>>,
+    /// The threads for expensive requests.
+    threads: FairPool,
 }
 
 /// Charges the CPU time and the responses of one request to its account.
@@ -106,6 +109,7 @@ impl Limits {
             responses: Quota::new("bytes in responses", 8 * USER_RESPONSE_BYTES_MAX, USER_RESPONSE_BYTES_MAX),
             readers: Readers::default(),
             usage: Mutex::default(),
+            threads: cpu::threads(),
         }
     }
 
@@ -122,7 +126,8 @@ impl Limits {
 
     pub(crate) fn meter(self: &Arc<Self>, account: Account, size: Size) -> Meter {
         let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
-        let usage = Arc::clone(usage.entry(account.clone()).or_default());
+        let new = || Arc::new(Usage::new(account.to_string(), self.threads.clone()));
+        let usage = Arc::clone(usage.entry(account.clone()).or_insert_with(new));
         Meter { limits: Arc::clone(self), account, usage, size }
     }
 }

@@ -13,6 +13,7 @@ use crate::url;
 
 macro_rules! pattern {
     ($name:ident, $text:expr) => {
+        #[expect(clippy::disallowed_methods, reason = "a constant")]
         static $name: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new($text).ok());
     };
 }

@@ -4,9 +4,9 @@
 use std::collections::HashMap;
 use std::iter::Peekable;
 use std::str::Chars;
-use std::sync::{Arc, LazyLock, PoisonError, RwLock};
+use std::sync::{LazyLock, PoisonError, RwLock};
 
-use regex::{Error, Regex, RegexBuilder};
+use skep_regex::{Budget, Error, Exhausted, Options, Regex};
 
 use crate::work;
 
@@ -24,9 +24,15 @@ const COMPILED_BYTES_MAX: usize = 10 << 20;
 #[doc(alias = "limit")]
 const CACHE_BYTES_MAX: usize = 256 << 20;
 
-/// `regex` does not report a pattern's size, only whether it is within a limit. A pattern is
-/// charged the first of these sizes that it fits.
-const SIZES: [usize; 3] = [128 << 10, 1 << 20, COMPILED_BYTES_MAX];
+/// The steps for compiling a regular expression in a schema or in CEL. Matching against one that
+/// needs more fails.
+#[doc(alias = "limit")]
+const COMPILE_STEPS_MAX: usize = 1 << 24;
+
+/// The [`work`] of one step of compiling or matching.
+const STEP_BYTES: usize = 4;
+/// The overhead of an entry of the cache.
+const ENTRY_BYTES: usize = 1 << 10;
 
 /// A few bytes of a pattern can compile to megabytes, so schemas and expressions keep only the
 /// text.
@@ -34,7 +40,7 @@ static CACHE: LazyLock<RwLock<Cache>> = LazyLock::new(RwLock::default);
 
 #[derive(Default)]
 struct Cache {
-    patterns: HashMap<String, Result<Arc<Regex>, Error>>,
+    patterns: HashMap<String, Result<Regex, Error>>,
     bytes: usize,
 }
 
@@ -43,41 +49,37 @@ struct Cache {
 /// # Errors
 /// A message if the pattern is malformed or too long.
 pub fn check(pattern: &str) -> Result<(), Error> {
-    match build(pattern, 0) {
-        Ok(_) | Err(Error::CompiledTooBig(_)) => Ok(()),
-        Err(error) => Err(error),
-    }
+    skep_regex::check(&translated(pattern)?)
 }
 
 /// The compiled pattern, from the cache if possible. Compiling is charged as [`work`].
 ///
 /// # Errors
-/// A message if the pattern is malformed, too long, or too large when compiled.
-pub fn compile(pattern: &str) -> Result<Arc<Regex>, Error> {
+/// A message if the pattern is malformed, too long, or too expensive.
+pub fn compile(pattern: &str) -> Result<Regex, Error> {
     if let Some(known) = CACHE.read().unwrap_or_else(PoisonError::into_inner).patterns.get(pattern) {
         return known.clone();
     }
-    let (mut built, mut bytes) = (Err(Error::CompiledTooBig(0)), 0);
-    for size in SIZES {
-        if matches!(built, Err(Error::CompiledTooBig(_))) {
-            (built, bytes) = (build(pattern, size).map(Arc::new), size + pattern.len());
-        }
-    }
-    work::charge(bytes);
+    let mut budget = Budget::new(COMPILE_STEPS_MAX);
+    let built = Regex::new(&translated(pattern)?, Options::new(COMPILED_BYTES_MAX), &mut budget);
+    work::charge((COMPILE_STEPS_MAX - budget.left()) * STEP_BYTES);
+    let bytes = ENTRY_BYTES + pattern.len() + built.as_ref().map_or(0, Regex::memory_bytes);
     let mut cache = CACHE.write().unwrap_or_else(PoisonError::into_inner);
-    if cache.bytes + bytes > CACHE_BYTES_MAX {
-        *cache = Cache::default();
-    }
+    let evicted = (cache.bytes + bytes > CACHE_BYTES_MAX).then(|| std::mem::take(&mut *cache));
     cache.bytes += bytes;
     cache.patterns.insert(pattern.to_owned(), built.clone());
+    // The lock first.
+    drop((cache, evicted));
     built
 }
 
-fn build(pattern: &str, bytes_max: usize) -> Result<Regex, Error> {
-    if pattern.len() > PATTERN_BYTES_MAX {
-        return Err(Error::Syntax(format!("the pattern is longer than {PATTERN_BYTES_MAX} bytes")));
-    }
-    RegexBuilder::new(&translated(pattern)).size_limit(bytes_max).dfa_size_limit(bytes_max).build()
+/// Runs a search with the [`work`] that is left, and charges it. `None` if that is not enough.
+pub fn search<T>(search: impl FnOnce(&mut Budget) -> Result<T, Exhausted>) -> Option<T> {
+    let steps = work::left_bytes() / STEP_BYTES;
+    let mut budget = Budget::new(steps);
+    let found = search(&mut budget).ok();
+    work::charge(if found.is_some() { (steps - budget.left()) * STEP_BYTES } else { usize::MAX });
+    found
 }
 
 /// The characters of a class such as `\d`, and whether it is negated. Go's classes are ASCII only.
@@ -91,7 +93,10 @@ fn class(letter: char) -> Option<(&'static str, bool)> {
     Some((of, letter.is_ascii_uppercase()))
 }
 
-fn translated(pattern: &str) -> String {
+fn translated(pattern: &str) -> Result<String, Error> {
+    if pattern.len() > PATTERN_BYTES_MAX {
+        return Err(Error::Syntax(format!("the pattern is longer than {PATTERN_BYTES_MAX} bytes")));
+    }
     let mut text = String::with_capacity(pattern.len());
     let mut rest = pattern.chars().peekable();
     while let Some(next) = rest.next() {
@@ -110,7 +115,7 @@ fn translated(pattern: &str) -> String {
             other => text.push(other),
         }
     }
-    text
+    Ok(text)
 }
 
 /// `\<` and `\>` match the start and end of a word here. In Go they match the characters.
@@ -131,7 +136,7 @@ fn quoted(text: &mut String, rest: &mut Peekable<Chars<'_>>) {
             break;
         }
     }
-    text.push_str(&regex::escape(&literal));
+    text.push_str(&skep_regex::escape(&literal));
 }
 
 /// Copies a set of characters. In Go, sets cannot be nested, subtracted or intersected.
@@ -193,8 +198,9 @@ mod tests {
             (r"a\b", &["a é"], &["ab"]),
         ] {
             let regex = compile(pattern).unwrap();
-            assert!(fits.iter().all(|text| regex.is_match(text)), "{pattern}");
-            assert!(!others.iter().any(|text| regex.is_match(text)), "{pattern}");
+            let is_match = |text: &&str| search(|budget| regex.is_match(text.as_bytes(), budget)).unwrap();
+            assert!(fits.iter().all(is_match), "{pattern}");
+            assert!(!others.iter().any(is_match), "{pattern}");
         }
         assert!(compile("[a").is_err() && compile("(").is_err());
     }
@@ -204,6 +210,21 @@ mod tests {
         assert!(check(&"a".repeat(PATTERN_BYTES_MAX)).is_ok());
         assert!(check(&"a".repeat(PATTERN_BYTES_MAX + 1)).is_err());
         assert!(check("a{3}b+").is_ok() && check("[a").is_err());
+    }
+
+    #[test]
+    fn searches_share_the_work_of_their_object() {
+        let regex = compile("^a+$").unwrap();
+        let _meter = work::Meter::start(1_000 * STEP_BYTES);
+        assert_eq!([(); 2].map(|()| search(|budget| regex.is_match(&[b'a'; 100], budget))), [Some(true), None]);
+        assert!(work::is_exhausted());
+    }
+
+    #[test]
+    fn large_patterns_of_the_usual_kinds_compile() {
+        for pattern in [r"^[\p{L}\p{Z}\p{N}_.:/=+\-@]{1,256}$", r"(?i)^[\s\S]{0,1000}$", r"^(\w{1,63}\.){0,127}$"] {
+            compile(pattern).unwrap();
+        }
     }
 
     proptest! {

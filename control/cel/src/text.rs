@@ -2,13 +2,12 @@
 
 use std::cmp::Ordering;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use jiff::SignedDuration;
 use jiff::tz::Offset;
-use regex::Regex;
+use skep_regex::{Budget, Exhausted, Regex};
 
 use crate::eval::{EvalError, Evaluation, Result, error, no_overload};
 use crate::number;
@@ -79,12 +78,22 @@ fn charged(text: String) -> String {
     if work::charge(text.len()) { text } else { String::new() }
 }
 
-/// Compiles a pattern for a search in a text, whose time can be the product of both lengths.
-fn regex(pattern: &str, text: &str) -> Result<Arc<Regex>> {
-    if !work::charge(pattern.len().saturating_mul(text.len() + 1)) {
+/// Compiles a pattern and searches with it, at the expression's cost.
+fn search<T>(
+    pattern: &str,
+    search: impl FnOnce(&Regex, &mut Budget) -> std::result::Result<T, Exhausted>,
+) -> Result<T> {
+    if !work::charge(pattern.len()) {
         return Err(EvalError::Spent);
     }
-    crate::pattern::compile(pattern).or_else(|_| error(format!("error parsing regexp: `{pattern}`")))
+    let regex = crate::pattern::compile(pattern).or_else(|_| error(format!("error parsing regexp: `{pattern}`")))?;
+    crate::pattern::search(|budget| search(&regex, budget)).ok_or(EvalError::Spent)
+}
+
+fn find<'a>(pattern: &str, text: &str, count_max: usize) -> Result<Vec<Val<'a>>> {
+    let found = search(pattern, |regex, budget| regex.find(text, count_max, budget))?;
+    let found = found.into_iter().take_while(|_| work::charge(4 * VALUE_BYTES));
+    Ok(found.map(|range| Val::text(text.get(range).unwrap_or_default())).collect())
 }
 
 fn index_of(text: &[char], what: &[char], from: usize) -> Option<usize> {
@@ -118,11 +127,11 @@ pub(super) fn method<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str,
         ("endsWith", [Val::Text(part)]) => Val::Bool(text.ends_with(&**part)),
         ("matches", [Val::Text(pattern)]) => {
             run.spend(pattern.len() / 4 + text.len() / 4)?;
-            Val::Bool(regex(pattern, text)?.is_match(text))
+            Val::Bool(search(pattern, |regex, budget| regex.is_match(text.as_bytes(), budget))?)
         }
         ("find", [Val::Text(pattern)]) => {
             run.spend(pattern.len() / 4 + text.len() / 4)?;
-            Val::text(regex(pattern, text)?.find(text).map_or("", |found| found.as_str()))
+            find(pattern, text, 1)?.pop().unwrap_or_else(|| Val::text(""))
         }
         ("findAll", [Val::Text(pattern), rest @ ..]) => {
             run.spend(pattern.len() / 4 + text.len() / 4)?;
@@ -131,11 +140,7 @@ pub(super) fn method<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str,
                 [Val::Int(limit)] => usize::try_from(*limit).unwrap_or(usize::MAX),
                 _ => return no_overload(),
             };
-            let regex = regex(pattern, text)?;
-            // The search for each match can read the rest of the text.
-            let found = regex.find_iter(text).take(limit);
-            let found = found.take_while(|found| work::charge(4 * VALUE_BYTES + (text.len() - found.start()) / 64));
-            Val::list(found.map(|found| Val::text(found.as_str())).collect())
+            Val::list(find(pattern, text, limit)?)
         }
         ("charAt", [Val::Int(at)]) => {
             let chars = chars();

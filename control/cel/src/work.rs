@@ -54,6 +54,10 @@ pub fn charge(bytes: usize) -> bool {
     left > 0
 }
 
+pub(crate) fn left_bytes() -> usize {
+    LEFT.get()
+}
+
 /// Whether the current meter has nothing left.
 #[must_use]
 pub fn is_exhausted() -> bool {

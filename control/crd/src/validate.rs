@@ -261,11 +261,14 @@ impl Walk<'_> {
             self.invalid(path, &Value::from(text), &detail);
         }
         if let Some(pattern) = &checks.pattern
-            && work::charge(pattern.len() + pattern.len().saturating_mul(text.len()) / 8)
+            && work::charge(pattern.len())
         {
-            match pattern::compile(pattern).map(|regex| regex.is_match(text)) {
-                Ok(true) => {}
-                Ok(false) => {
+            match pattern::compile(pattern)
+                .map(|regex| pattern::search(|budget| regex.is_match(text.as_bytes(), budget)))
+            {
+                // Without work left, the whole object is refused.
+                Ok(Some(true) | None) => {}
+                Ok(Some(false)) => {
                     self.invalid(path, &Value::from(text), &format!("{name} in body should match '{pattern}'"));
                 }
                 Err(why) => {

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use regex::Regex;
 use rustls::sign::CertifiedKey;
+use skep_regex::Regex;
 
 use crate::certificate::certified_key;
-use crate::matcher::{Match, Matcher};
+use crate::matcher::{Match, Matcher, compile_budget};
 use crate::part::{Part, Rule};
 
 /// A part with its keys and regular expressions.
@@ -19,6 +19,8 @@ pub struct Compiled<T> {
     /// Why entries were skipped. The control plane validates parts, so that happens only with a
     /// part from another release.
     pub problems: Vec<String>,
+    /// Whether the part was closed because its regular expressions exceed their budget.
+    pub is_over_budget: bool,
     /// One for each certificate.
     pub(crate) keys: Vec<Option<Arc<CertifiedKey>>>,
     /// By route and rule.
@@ -41,20 +43,30 @@ pub(crate) struct Entry<T> {
 
 impl<T> Compiled<T> {
     /// Compiles a part, and skips its invalid entries.
-    pub fn new(part: Part, state: T) -> Self {
-        let mut problems = Vec::new();
+    pub fn new(mut part: Part, state: T) -> Self {
+        let (mut problems, mut budget) = (Vec::new(), compile_budget());
+        for certificate in &mut part.certificates {
+            certificate.hosts.sort_unstable();
+            certificate.hosts.dedup();
+        }
         let keys = part.certificates.iter().map(|one| certified_key(&one.chain, &one.key).map(Arc::new));
         let keys = keys.map(|key| key.map_err(|why| problems.push(why)).ok()).collect();
         let mut compile = |rule: &Rule| {
             let all = rule.matches.is_empty().then(Match::default);
-            let matchers: Result<Vec<_>, _> = rule.matches.iter().chain(&all).map(Matcher::new).collect();
+            let matchers: Result<Vec<_>, _> =
+                rule.matches.iter().chain(&all).map(|it| Matcher::new(it, &mut budget)).collect();
             let matchers = matchers.map_err(|why| problems.push(why)).unwrap_or_default();
             CompiledRule { matchers, requests: AtomicU64::new(0) }
         };
         let rules = part.routes.iter().map(|route| route.rules.iter().map(&mut compile).collect()).collect();
+        if budget.is_exhausted() {
+            // A closed part has no regular expressions.
+            part.close();
+            return Self { is_over_budget: true, ..Self::new(part, state) };
+        }
         let pattern = part.policy.canary.as_ref().and_then(|canary| canary.header_pattern.as_deref());
-        let canary_pattern = pattern.and_then(|pattern| skep_ingress_annotations::regex(pattern).ok());
-        Self { part, state, problems, keys, rules, canary_pattern }
+        let canary_pattern = pattern.and_then(|pattern| skep_ingress_annotations::header_pattern(pattern).ok());
+        Self { part, state, problems, is_over_budget: false, keys, rules, canary_pattern }
     }
 }
 

@@ -7,12 +7,14 @@
 //! Invariants:
 //! * a change of one part touches only the hostnames that it names;
 //! * a lookup does not depend on the number of hostnames, exact paths or prefixes;
+//! * compiling a part and matching a request have budgets, beyond which no other rule takes over;
 //! * the order of rules does not depend on the order in which parts arrive;
 //! * a backend gets the path that was matched ([`normalize`]), unless a filter rewrites it.
 
 #![forbid(unsafe_code)]
 
 mod certificate;
+mod closed;
 mod compiled;
 mod cors;
 mod filter;
@@ -26,14 +28,15 @@ mod table;
 mod tests;
 
 pub use certificate::{certified_key, trust_anchors};
+pub use closed::PART_ENTRIES_MAX;
 pub use compiled::Compiled;
 pub use filter::{Filter, Origin};
 pub use hostname::intersects;
 pub use matched::{CanaryChoice, Matched, cookie};
-pub use matcher::{Match, ValueMatch};
+pub use matcher::{Match, ValueMatch, compile_budget};
 pub use part::{
     Backend, BackendTls, Certificate, ClientValidation, Frontend, Listener, Mirror, Mode, NAMESPACE, PART_KEY,
     PROXY_ANNOTATION, PROXY_PORTS, Part, REPORT_ANNOTATION, Report, Route, Rule, Socket, Target,
 };
 pub use path::normalize;
-pub use table::{Open, Table};
+pub use table::{MATCH_STEPS_MAX, Open, Table, Unrouted};

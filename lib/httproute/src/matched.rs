@@ -8,11 +8,13 @@ use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use skep_ingress_annotations::Policy;
+use skep_regex::{Budget, Exhausted};
 
 use crate::compiled::{Compiled, Entry};
 use crate::filter::{Filter, Origin};
+use crate::matcher::Request;
 use crate::part::{Backend, Rule, Target};
-use crate::path::{canonical, normalize, prefix_len_in};
+use crate::path::{normalize, prefix_len_in};
 
 // Fractions of 2^64 for the golden ratio and the roots of 2 and 3. The multiples of each are spread
 // evenly, also over a few requests, and independently of the others.
@@ -24,6 +26,10 @@ const CANARY_STEP: u64 = 0xBB67_AE85_84CA_A73B;
 pub struct Matched<T> {
     entry: Entry<T>,
     canary: Option<Entry<T>>,
+    /// Whether the canary's pattern matches its header.
+    has_canary_header: bool,
+    /// The policy's `rewrite_target`, with the groups of the path.
+    rewritten: Option<String>,
     /// The number of earlier requests of the rule.
     turn: u64,
     backend: Option<usize>,
@@ -51,7 +57,26 @@ fn point(turn: u64, step: u64, total: u64) -> u64 {
 }
 
 impl<T> Matched<T> {
-    pub(crate) fn new(entry: Entry<T>, canary: Option<Entry<T>>) -> Self {
+    /// Evaluates the remaining regular expressions, so that all of a request share one budget.
+    pub(crate) fn of_request(
+        entry: &Entry<T>,
+        canary: Option<&Entry<T>>,
+        request: &Request<'_>,
+        budget: &mut Budget,
+    ) -> Result<Self, Exhausted> {
+        let has_header = canary.and_then(|Entry { compiled, .. }| {
+            let value = request.head.headers.get(compiled.part.policy.canary.as_ref()?.header.as_ref()?)?;
+            Some(compiled.canary_pattern.as_ref()?.is_match(value.to_str().ok()?.as_bytes(), budget))
+        });
+        let has_canary_header = has_header.unwrap_or(Ok(false))?;
+        // A default backend has no path to rewrite.
+        let rewrites = !entry.rule().is_exempt && !entry.rule().matches.is_empty();
+        let template = entry.compiled.part.policy.rewrite_target.as_ref().filter(|_| rewrites);
+        let rewritten = template.map(|it| entry.matcher().expand(&request.path, it, budget)).transpose()?;
+        Ok(Self { canary: canary.cloned(), has_canary_header, rewritten, ..Self::new(entry.clone()) })
+    }
+
+    pub(crate) fn new(entry: Entry<T>) -> Self {
         let turn = entry.compiled_rule().requests.fetch_add(1, Ordering::Relaxed);
         let weights = || entry.rule().backends.iter().map(|backend| u64::from(backend.weight));
         let (point, mut passed) = (point(turn, BACKEND_STEP, weights().sum()), 0);
@@ -59,7 +84,7 @@ impl<T> Matched<T> {
             passed += weight;
             point < passed
         });
-        Self { entry, canary, turn, backend }
+        Self { entry, canary: None, has_canary_header: false, rewritten: None, turn, backend }
     }
 
     /// The part that has the rule.
@@ -102,7 +127,7 @@ impl<T> Matched<T> {
         let by_header = canary.header.as_ref().and_then(|name| headers.get(name)).and_then(|value| {
             match (&canary.header_value, &entry.compiled.canary_pattern) {
                 (Some(wanted), _) => (value == wanted).then_some(true),
-                (None, Some(pattern)) => pattern.is_match(value.to_str().ok()?).then_some(true),
+                (None, Some(_)) => self.has_canary_header.then_some(true),
                 (None, None) => Some(word(value.as_bytes())?.1),
             }
         });
@@ -114,9 +139,7 @@ impl<T> Matched<T> {
 
     /// Applies the filters to a request. Returns a response if the request is not forwarded.
     pub fn filter_request(&self, request: &mut Parts, origin: Origin<'_>) -> Option<Response<()>> {
-        if let Some(template) = self.policy().and_then(|policy| policy.rewrite_target.as_ref())
-            && self.rewrite(request, template).is_none()
-        {
+        if self.rewritten.clone().is_some_and(|target| Self::rewrite(request, target).is_none()) {
             return Response::builder().status(StatusCode::BAD_REQUEST).body(()).ok();
         }
         self.filters().next()?;
@@ -130,12 +153,7 @@ impl<T> Matched<T> {
     }
 
     /// `None` if the result is not a path, or would leave the template's directory.
-    fn rewrite(&self, request: &mut Parts, template: &str) -> Option<()> {
-        // A default backend has no path to rewrite.
-        if self.rule().matches.is_empty() {
-            return Some(());
-        }
-        let mut target = self.entry.matcher().expand(&canonical(request.uri.path()), template);
+    fn rewrite(request: &mut Parts, mut target: String) -> Option<()> {
         if !target.starts_with('/') {
             target.insert(0, '/');
         }

@@ -6,21 +6,43 @@ use std::collections::HashMap;
 
 use http::request::Parts;
 use http::{HeaderName, Method};
-use regex::Regex;
 use serde::{Deserialize, Serialize};
-use skep_ingress_annotations::{Annotations, regex};
+use skep_ingress_annotations::Annotations;
+use skep_regex::{Anchor, Budget, Exhausted, Options, Regex};
 
+use crate::closed::literal_start;
 use crate::path::{canonical, normalize};
 
 /// The length of the path in a rule of an Ingress or a route. A rule with a longer one is not
 /// served.
 #[doc(alias = "limit")]
 pub(crate) const PATH_BYTES_MAX: usize = 1_024;
+/// The steps for compiling all regular expressions of one Ingress or route. With more, its paths
+/// get 500, and it gets an Event.
+#[doc(alias = "limit")]
+const COMPILE_STEPS_MAX: usize = 1 << 24;
+/// The memory of a compiled regular expression of an Ingress or a route. With a larger one, the
+/// object's paths get 500, and it gets an Event.
+#[doc(alias = "limit")]
+const REGEX_BYTES_MAX: usize = 1 << 18;
+/// The bytes that one step copies, hashes or compares.
+pub(crate) const BYTES_PER_STEP: usize = 16;
+/// The steps for trying one condition.
+const CONDITION_STEPS: usize = 4;
+/// Longer starts of paths are cut, so that they count as one entry.
+const START_BYTES_MAX: usize = 63;
+
+const REGEX: &str = "RegularExpression";
+/// Path types for a regular expression that is not compiled: only its literal start must match.
+const REGEX_START: &str = "RegularExpressionStart";
+const PREFIX_REGEX_START: &str = "PrefixRegularExpressionStart";
+/// A type for headers and query parameters: any value.
+const PRESENT: &str = "Present";
 /// A path type: a regular expression for the start of the path, in any case, as in ingress-nginx.
 const PREFIX_REGEX: &str = "PrefixRegularExpression";
 /// A path type: the start of the path, also within a segment.
 const STRING_PREFIX: &str = "StringPrefix";
-/// A path type: all paths, with a precedence above all but exact ones.
+/// A path type: all paths with a start, with a precedence above all but exact ones.
 const ALL_PATHS: &str = "All";
 /// A path type: the last segment, for a gRPC method of any service.
 const LAST_SEGMENT: &str = "LastSegment";
@@ -53,7 +75,8 @@ pub struct ValueMatch {
 
 enum Pattern {
     Exact(String),
-    Regex(Regex),
+    /// With its length.
+    Regex(Regex, usize),
     /// Whole segments, without the last `/`.
     Prefix(String),
     /// With the length by which it ranks among prefixes.
@@ -61,7 +84,8 @@ enum Pattern {
     StringPrefix(String),
     /// Begins with `/`.
     Suffix(String),
-    All,
+    /// The start of the text in any case, with the first two parts of its [`Precedence`].
+    Start(String, (u8, usize)),
 }
 
 /// A compiled [`Match`].
@@ -75,6 +99,12 @@ pub(crate) struct Matcher {
 /// The match with the greatest precedence wins.
 pub(crate) type Precedence = (u8, usize, bool, usize, usize);
 
+/// The budget for the regular expressions of one Ingress or route.
+#[must_use]
+pub fn compile_budget() -> Budget {
+    Budget::new(COMPILE_STEPS_MAX)
+}
+
 impl Match {
     fn of_path(kind: &str, value: &str) -> Self {
         let path = ValueMatch { r#type: kind.to_owned(), value: value.to_owned(), name: String::new() };
@@ -84,25 +114,66 @@ impl Match {
     /// The match for a path of an Ingress.
     ///
     /// # Errors
-    /// The path is too long, or is not a valid regular expression.
-    pub fn of_ingress(path: &str, path_type: &str, annotations: &Annotations) -> Result<Self, String> {
+    /// The path is too long, or is not a valid regular expression within the budget.
+    pub fn of_ingress(
+        path: &str,
+        path_type: &str,
+        annotations: &Annotations,
+        budget: &mut Budget,
+    ) -> Result<Self, String> {
+        let one = Self::of_ingress_unchecked(path, path_type, annotations.use_regex, annotations.restricts());
+        Matcher::new(&one, budget).map(|_| one)
+    }
+
+    /// The same without compiling, for a part that will be closed.
+    #[must_use]
+    pub fn of_ingress_unchecked(path: &str, path_type: &str, use_regex: bool, restricts: bool) -> Self {
         // A restriction must cover all that it may in ingress-nginx, where `use-regex` of one
         // Ingress applies to the whole host.
-        let restricts = annotations.restricts();
         let kind = match path_type {
             "Exact" => "Exact",
-            _ if annotations.use_regex || (restricts && path.contains(['*', '(', '[', '|', '+', '?', '$'])) => {
-                PREFIX_REGEX
-            }
+            _ if use_regex || (restricts && path.contains(['*', '(', '[', '|', '+', '?', '$'])) => PREFIX_REGEX,
             "ImplementationSpecific" if restricts => STRING_PREFIX,
             _ => "PathPrefix",
         };
-        let one = Self::of_path(kind, if path.is_empty() { "/" } else { path });
-        Matcher::new(&one).map(|_| one)
+        Self::of_path(kind, if path.is_empty() { "/" } else { path })
     }
 
-    pub(crate) fn of_all_paths() -> Self {
-        Self::of_path(ALL_PATHS, "")
+    pub(crate) fn of_all_paths(start: &str) -> Self {
+        Self::of_path(ALL_PATHS, start)
+    }
+
+    /// A match with the same precedence that accepts at least the same requests.
+    pub(crate) fn without_regexes(&self) -> Self {
+        let mut wider = self.clone();
+        if let Some(path) = &mut wider.path {
+            if path.value.len() > PATH_BYTES_MAX {
+                path.value = literal_start(&path.value).chars().take(PATH_BYTES_MAX).collect();
+                PREFIX_REGEX_START.clone_into(&mut path.r#type);
+            }
+            match path.r#type.as_str() {
+                REGEX => REGEX_START.clone_into(&mut path.r#type),
+                PREFIX_REGEX => PREFIX_REGEX_START.clone_into(&mut path.r#type),
+                _ => {}
+            }
+        }
+        for one in wider.headers.iter_mut().chain(&mut wider.query_params).filter(|one| one.r#type == REGEX) {
+            (one.r#type, one.value) = (PRESENT.to_owned(), String::new());
+        }
+        wider
+    }
+
+    /// Text with which all matching paths begin, apart from its case.
+    pub(crate) fn path_start(&self) -> String {
+        match self.without_regexes().path.map(|path| Pattern::of_path(&path, &mut Budget::new(0))) {
+            Some(Ok(
+                Pattern::Exact(start)
+                | Pattern::Prefix(start)
+                | Pattern::StringPrefix(start)
+                | Pattern::Start(start, _),
+            )) => start.chars().take(START_BYTES_MAX).collect(),
+            _ => String::new(),
+        }
     }
 
     /// The match for a `GRPCMethodMatch` of the type `Exact` or `RegularExpression`.
@@ -110,7 +181,7 @@ impl Match {
     pub fn of_grpc(kind: &str, service: Option<&str>, method: Option<&str>) -> Self {
         match (service, method) {
             (None, None) => Self::default(),
-            _ if kind == "RegularExpression" => {
+            _ if kind == REGEX => {
                 let [service, method] = [service, method].map(|it| it.unwrap_or("[^/]+").trim_matches(['^', '$']));
                 Self::of_path(kind, &format!("/(?:{service})/(?:{method})"))
             }
@@ -130,56 +201,63 @@ impl Match {
     #[must_use]
     pub fn regexes(&self) -> usize {
         let values = self.path.iter().chain(&self.headers).chain(&self.query_params);
-        values.filter(|value| value.r#type.ends_with("RegularExpression")).count()
+        values.filter(|value| value.r#type.ends_with(REGEX)).count()
     }
 }
 
-/// Compiles an expression alone first, so that its brackets cannot pair with the wrapping ones.
-fn wrapped(before: &str, value: &str, after: &str) -> Result<Regex, String> {
-    regex(value).and_then(|_| regex(&format!("{before}(?:{value}){after}"))).map_err(|why| format!("value {why}"))
+const WHOLE_VALUE: Options = Options { anchor: Anchor::Both, ..Options::new(REGEX_BYTES_MAX) };
+/// The canonical form of a path is ASCII.
+const WHOLE_PATH: Options = Options { is_for_ascii: true, ..WHOLE_VALUE };
+const PATH_PREFIX: Options = Options { anchor: Anchor::Start, ignores_case: true, ..WHOLE_PATH };
+
+fn regex(value: &str, options: Options, budget: &mut Budget) -> Result<Regex, String> {
+    Regex::new(value, options, budget).map_err(|why| format!("value must be a regular expression: {why}"))
 }
 
 impl Pattern {
-    fn new(kind: &str, value: &str) -> Result<Self, String> {
+    fn new(kind: &str, value: &str, options: Options, budget: &mut Budget) -> Result<Self, String> {
         match kind {
             "Exact" => Ok(Self::Exact(value.to_owned())),
-            "RegularExpression" => wrapped("^", value, "$").map(Self::Regex),
+            REGEX => Ok(Self::Regex(regex(value, options, budget)?, value.len())),
+            PRESENT => Ok(Self::StringPrefix(String::new())),
             other => Err(format!("type is {other:?}, but must be Exact or RegularExpression")),
         }
     }
 
-    fn of_path(path: &ValueMatch) -> Result<Self, String> {
+    fn of_path(path: &ValueMatch, budget: &mut Budget) -> Result<Self, String> {
         let too_long = || format!("value must have at most {PATH_BYTES_MAX} bytes");
         let normal = || {
             let normal = normalize(&path.value).map(|normal| canonical(&normal).into_owned());
             let normal = normal.ok_or_else(|| format!("value {:?} is not an absolute path", path.value))?;
             Some(normal).filter(|normal| normal.len() <= PATH_BYTES_MAX).ok_or_else(too_long)
         };
+        let prefix_len = path.value.trim_end_matches('/').len();
         match path.r#type.as_str() {
             _ if path.value.len() > PATH_BYTES_MAX => Err(too_long()),
             "PathPrefix" => Ok(Self::Prefix(normal()?.trim_end_matches('/').to_owned())),
             "Exact" => Ok(Self::Exact(normal()?)),
             STRING_PREFIX => Ok(Self::StringPrefix(normal()?)),
-            ALL_PATHS => Ok(Self::All),
+            ALL_PATHS => Ok(Self::Start(path.value.clone(), (2, usize::MAX))),
+            REGEX_START => Ok(Self::Start(literal_start(&path.value).to_owned(), (2, path.value.len()))),
+            PREFIX_REGEX_START => Ok(Self::Start(literal_start(&path.value).to_owned(), (1, prefix_len))),
             LAST_SEGMENT => Ok(Self::Suffix(normal()?)),
-            PREFIX_REGEX => {
-                Ok(Self::PrefixRegex(wrapped("(?i)^", &path.value, "")?, path.value.trim_end_matches('/').len()))
-            }
-            other => Self::new(other, &path.value),
+            PREFIX_REGEX => Ok(Self::PrefixRegex(regex(&path.value, PATH_PREFIX, budget)?, prefix_len)),
+            other => Self::new(other, &path.value, WHOLE_PATH, budget),
         }
     }
 
-    fn matches(&self, text: &str) -> bool {
-        match self {
-            Self::Exact(exact) => text == exact,
-            Self::Regex(regex) | Self::PrefixRegex(regex, _) => regex.is_match(text),
-            Self::StringPrefix(prefix) => text.starts_with(prefix),
-            Self::All => true,
-            Self::Suffix(suffix) => text.ends_with(suffix),
+    fn matches(&self, text: &str, budget: &mut Budget) -> Result<bool, Exhausted> {
+        let (own, is_match) = match self {
+            Self::Regex(regex, _) | Self::PrefixRegex(regex, _) => return regex.is_match(text.as_bytes(), budget),
+            Self::Exact(exact) => (exact, text == exact),
+            Self::StringPrefix(prefix) => (prefix, text.starts_with(prefix)),
+            Self::Start(start, _) => (start, text.get(..start.len()).is_some_and(|it| it.eq_ignore_ascii_case(start))),
+            Self::Suffix(suffix) => (suffix, text.ends_with(suffix)),
             Self::Prefix(prefix) => {
-                text.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+                (prefix, text.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/')))
             }
-        }
+        };
+        budget.spend(CONDITION_STEPS + own.len() / BYTES_PER_STEP).map(|()| is_match)
     }
 }
 
@@ -187,11 +265,13 @@ fn by_name<N: PartialEq>(
     field: &str,
     all: &[ValueMatch],
     parse: fn(&str) -> Option<N>,
+    budget: &mut Budget,
 ) -> Result<Vec<(N, Pattern)>, String> {
     let mut patterns: Vec<(N, Pattern)> = Vec::new();
     for (index, one) in all.iter().enumerate() {
         let name = parse(&one.name).ok_or_else(|| format!("{field}[{index}].name is not valid"))?;
-        let pattern = Pattern::new(&one.r#type, &one.value).map_err(|why| format!("{field}[{index}].{why}"))?;
+        let pattern = Pattern::new(&one.r#type, &one.value, WHOLE_VALUE, budget)
+            .map_err(|why| format!("{field}[{index}].{why}"))?;
         if patterns.iter().all(|(earlier, _)| *earlier != name) {
             patterns.push((name, pattern));
         }
@@ -200,13 +280,13 @@ fn by_name<N: PartialEq>(
 }
 
 impl Matcher {
-    pub(crate) fn new(wanted: &Match) -> Result<Self, String> {
-        let path = wanted.path.as_ref().map_or(Ok(Pattern::Prefix(String::new())), Pattern::of_path);
+    pub(crate) fn new(wanted: &Match, budget: &mut Budget) -> Result<Self, String> {
+        let path = wanted.path.as_ref().map_or(Ok(Pattern::Prefix(String::new())), |it| Pattern::of_path(it, budget));
         Ok(Self {
             path: path.map_err(|why| format!("path.{why}"))?,
             method: wanted.method.as_deref().map(str::parse).transpose().map_err(|_| "method is not valid")?,
-            headers: by_name("headers", &wanted.headers, |name| name.parse().ok())?,
-            query: by_name("queryParams", &wanted.query_params, |name| Some(name.to_owned()))?,
+            headers: by_name("headers", &wanted.headers, |name| name.parse().ok(), budget)?,
+            query: by_name("queryParams", &wanted.query_params, |name| Some(name.to_owned()), budget)?,
         })
     }
 
@@ -214,12 +294,12 @@ impl Matcher {
     pub(crate) fn precedence(&self) -> Precedence {
         let (kind, len) = match &self.path {
             Pattern::Exact(_) => (3, 0),
-            Pattern::Regex(regex) => (2, regex.as_str().len()),
+            Pattern::Regex(_, len) => (2, *len),
             Pattern::Prefix(prefix) => (1, prefix.len()),
             Pattern::PrefixRegex(_, len) => (1, *len),
             Pattern::StringPrefix(prefix) => (1, prefix.trim_end_matches('/').len()),
             Pattern::Suffix(_) => (1, 1),
-            Pattern::All => (2, usize::MAX),
+            Pattern::Start(_, rank) => *rank,
         };
         (kind, len, self.method.is_some(), self.headers.len(), self.query.len())
     }
@@ -233,15 +313,16 @@ impl Matcher {
     }
 
     /// Replaces `$1` to `$9` by the groups of a matching path.
-    pub(crate) fn expand(&self, path: &str, template: &str) -> String {
-        let groups = if let Pattern::PrefixRegex(regex, _) = &self.path { regex.captures(path) } else { None };
+    pub(crate) fn expand(&self, path: &str, template: &str, budget: &mut Budget) -> Result<String, Exhausted> {
+        let groups = if let Pattern::PrefixRegex(regex, _) = &self.path { regex.groups(path, budget)? } else { None };
         let mut pieces = template.split('$');
         let mut text = pieces.next().unwrap_or_default().to_owned();
         for (digit, rest) in pieces.filter_map(|piece| piece.split_at_checked(1)) {
-            let group = groups.as_ref().zip(digit.parse().ok()).and_then(|(groups, number)| groups.get(number));
-            text.extend([group.map_or("", |group| group.as_str()), rest]);
+            let group =
+                groups.as_ref().zip(digit.parse::<usize>().ok()).and_then(|(groups, number)| groups.get(number));
+            text.extend([group.copied().unwrap_or_default(), rest]);
         }
-        text
+        budget.spend(text.len() / BYTES_PER_STEP).map(|()| text)
     }
 
     /// The length of the matched path prefix.
@@ -249,28 +330,34 @@ impl Matcher {
         if let Pattern::Prefix(prefix) = &self.path { prefix.len() } else { 0 }
     }
 
-    pub(crate) fn matches(&self, request: &Request<'_>) -> bool {
-        let has_header = |(name, pattern): &(HeaderName, Pattern)| {
-            let values = request.head.headers.get_all(name);
-            let len = values.iter().map(|value| value.len() + 1).sum::<usize>();
-            let is_possible = len > 0 && !matches!(pattern, Pattern::Exact(exact) if exact.len() + 1 != len);
-            is_possible
-                && pattern
-                    .matches(&Vec::from_iter(values.iter().map(|it| String::from_utf8_lossy(it.as_bytes()))).join(","))
-        };
-        let has_parameter = |(name, pattern): &(String, Pattern)| {
-            request.query().get(name.as_str()).is_some_and(|value| pattern.matches(value))
-        };
-        self.path.matches(&request.path)
-            && self.method.as_ref().is_none_or(|method| *method == request.head.method)
-            && self.headers.iter().all(has_header)
-            && self.query.iter().all(has_parameter)
+    pub(crate) fn matches(&self, request: &Request<'_>, budget: &mut Budget) -> Result<bool, Exhausted> {
+        if !self.path.matches(&request.path, budget)?
+            || self.method.as_ref().is_some_and(|it| it != request.head.method)
+        {
+            return Ok(false);
+        }
+        for (name, pattern) in &self.headers {
+            let values = request.head.headers.get_all(name).iter();
+            let values = Vec::from_iter(values.map(|value| String::from_utf8_lossy(value.as_bytes())));
+            let text = values.join(",");
+            budget.spend((values.len() + 1) * CONDITION_STEPS + (name.as_str().len() + text.len()) / BYTES_PER_STEP)?;
+            if values.is_empty() || !pattern.matches(&text, budget)? {
+                return Ok(false);
+            }
+        }
+        for (name, pattern) in &self.query {
+            budget.spend(CONDITION_STEPS + name.len() / BYTES_PER_STEP)?;
+            if !request.query().get(name.as_str()).map_or(Ok(false), |value| pattern.matches(value, budget))? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 }
 
 /// A request with a normalized path, while it is matched.
 pub(crate) struct Request<'a> {
-    head: &'a Parts,
+    pub(crate) head: &'a Parts,
     /// In canonical form.
     pub(crate) path: Cow<'a, str>,
     query: OnceCell<HashMap<Cow<'a, str>, Cow<'a, str>>>,

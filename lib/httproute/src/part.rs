@@ -1,6 +1,6 @@
 //! The configuration that the control plane sends to the proxies, and their reports.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skep_ingress_annotations::{Edge, Policy};
+use skep_regex::Budget;
 
 use crate::filter::Filter;
 use crate::matcher::{Match, Matcher};
@@ -86,18 +87,6 @@ impl Part {
     #[must_use]
     pub fn namespace(&self) -> &str {
         self.rank.1.split('/').next().unwrap_or_default()
-    }
-
-    /// Replaces the rules of a restricted part that is too large. Its hosts then get 500, except
-    /// for the exact paths of other parts. Rules without a host are removed, since all share them.
-    pub fn close(&mut self) {
-        let hostnames: BTreeSet<String> = self.routes.iter().flat_map(|route| route.hostnames.clone()).collect();
-        let hostnames = hostnames.into_iter().filter(|name| !name.is_empty()).collect();
-        let rules = vec![Rule { matches: vec![Match::of_all_paths()], ..Rule::default() }];
-        let closed =
-            std::mem::take(&mut self.routes).into_iter().next().map(|first| Route { hostnames, rules, ..first });
-        self.routes.extend(closed.filter(|_| self.policy.canary.is_none()));
-        (self.policy, self.auth_target, self.backend_tls) = Default::default();
     }
 
     /// All targets, with repetitions.
@@ -269,10 +258,10 @@ impl Rule {
     /// Checks that a proxy supports the rule.
     ///
     /// # Errors
-    /// A field is invalid or unsupported. The message names the first one.
-    pub fn check(&self) -> Result<(), String> {
+    /// A field is invalid, unsupported or beyond the budget. The message names the first one.
+    pub fn check(&self, budget: &mut Budget) -> Result<(), String> {
         for (index, one) in self.matches.iter().enumerate() {
-            Matcher::new(one).map_err(|why| format!("matches[{index}].{why}"))?;
+            Matcher::new(one, budget).map_err(|why| format!("matches[{index}].{why}"))?;
         }
         let check = |filters: &[Filter]| {
             let mut all = filters.iter().enumerate();

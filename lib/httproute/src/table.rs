@@ -7,13 +7,31 @@ use http::StatusCode;
 use http::request::Parts;
 use rustls::server::ClientHello;
 use rustls::sign::CertifiedKey;
+use skep_regex::{Budget, Exhausted};
 
 use crate::certificate::suits;
 use crate::compiled::{Compiled, Entry};
 use crate::hostname::{candidates, key};
 use crate::matched::Matched;
-use crate::matcher::{PATH_BYTES_MAX, Request};
+use crate::matcher::{BYTES_PER_STEP, PATH_BYTES_MAX, Request};
 use crate::part::{Listener, Mode, Socket};
+
+/// The steps for matching one request against the rules of Ingresses or routes. A regular
+/// expression takes a few for each byte that it reads. With more, the response is 500.
+#[doc(alias = "limit")]
+pub const MATCH_STEPS_MAX: usize = 1 << 20;
+/// The certificates for one hostname among which an ingress proxy chooses. Newer ones are not used.
+#[doc(alias = "limit")]
+const HOST_CERTIFICATES_MAX: usize = 256;
+
+/// Why a request has no rule.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Unrouted {
+    /// No rule matches, or the connection belongs to another listener.
+    Status(StatusCode),
+    /// The steps ran out at a rule of this namespace.
+    Exhausted(String),
+}
 
 /// A proxy's routing table. `T` is the proxy's state for each part.
 pub struct Table<T> {
@@ -44,6 +62,8 @@ struct Host<T> {
     /// The namespaces of the entries, except canaries, and their number of lists.
     owners: Vec<(String, usize)>,
     canaries: usize,
+    /// A listener has either Ingresses or routes.
+    is_ingress: bool,
 }
 
 impl<T> Default for Table<T> {
@@ -72,9 +92,10 @@ impl<T> Open<T> {
 }
 
 impl<T> Table<T> {
-    /// Adds or replaces a part. Returns the former one, which may take time to drop.
-    pub fn insert(&mut self, name: &str, compiled: Compiled<T>) -> Option<Arc<Compiled<T>>> {
-        let (former, compiled) = (self.remove(name), Arc::new(compiled));
+    /// Adds or replaces a part.
+    pub fn insert(&mut self, name: &str, compiled: impl Into<Arc<Compiled<T>>>) {
+        self.remove(name);
+        let compiled = compiled.into();
         let part = &compiled.part;
         for (index, listener) in part.listeners.iter().enumerate() {
             let all = self.server(&listener.socket).listeners.entry(key(&listener.hostname).to_owned()).or_default();
@@ -91,11 +112,12 @@ impl<T> Table<T> {
         }
         for ((listener, hostname, key), entries) in entries(&compiled) {
             let hosts = self.routes.entry(listener.clone()).or_default();
-            let empty = || Host { indexed: HashMap::new(), others: Vec::new(), owners: Vec::new(), canaries: 0 };
+            let is_ingress = entries[0].is_ingress();
+            let empty =
+                || Host { indexed: HashMap::new(), others: Vec::new(), owners: Vec::new(), canaries: 0, is_ingress };
             hosts.entry(hostname.to_owned()).or_insert_with(empty).insert(key, entries);
         }
         self.parts.insert(name.to_owned(), compiled);
-        former
     }
 
     /// Removes and returns a part.
@@ -104,7 +126,7 @@ impl<T> Table<T> {
         let is_other = |held: &Arc<Compiled<T>>| !Arc::ptr_eq(held, &compiled);
         let listeners = compiled.part.listeners.iter().map(|listener| (&listener.socket, &listener.hostname));
         let hosts = compiled.part.certificates.iter().flat_map(|one| &one.hosts).map(|(socket, name)| (socket, name));
-        for (socket, hostname) in listeners.chain(hosts) {
+        for (socket, hostname) in listeners.chain(hosts).collect::<BTreeSet<_>>() {
             let Some(server) = self.servers.get_mut(socket) else { continue };
             retain(&mut server.listeners, key(hostname), |open| is_other(&open.compiled));
             retain(&mut server.certificates, key(hostname), |(held, _)| is_other(held));
@@ -155,7 +177,7 @@ impl<T> Table<T> {
     pub fn certificate(&self, socket: &Socket, hello: &ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let certificates = &self.servers.get(socket)?.certificates;
         let keys = candidates(hello.server_name().unwrap_or_default()).find_map(|name| certificates.get(name))?;
-        let suited = keys.iter().find(|(_, key)| keys.len() == 1 || suits(key, hello));
+        let suited = keys.iter().take(HOST_CERTIFICATES_MAX).find(|(_, key)| keys.len() == 1 || suits(key, hello));
         suited.or(keys.first()).map(|(_, key)| Arc::clone(key))
     }
 
@@ -171,38 +193,50 @@ impl<T> Table<T> {
     /// case and has no port. `server_name` is the client's SNI, or empty; `None` without TLS.
     ///
     /// # Errors
-    /// The HTTP status to return if no rule matches, or the connection belongs to another listener.
+    /// No rule is found within `steps`.
     pub fn route(
         &self,
         socket: &Socket,
         server_name: Option<&str>,
         host: &str,
         request: &Parts,
-    ) -> Result<(&Open<T>, Matched<T>), StatusCode> {
-        let open = self.listener(socket, host).ok_or(StatusCode::NOT_FOUND)?;
+        steps: usize,
+    ) -> Result<(&Open<T>, Matched<T>), Unrouted> {
+        const NOT_FOUND: Unrouted = Unrouted::Status(StatusCode::NOT_FOUND);
+        let open = self.listener(socket, host).ok_or(NOT_FOUND)?;
         let is_other = |name| name != host && self.listener(socket, name).map(Open::listener) != Some(open.listener());
         let Listener { tls, mode, .. } = open.listener();
         if *tls != server_name.is_some() || *mode != Mode::Http || server_name.is_some_and(is_other) {
-            return Err(StatusCode::MISDIRECTED_REQUEST);
+            return Err(Unrouted::Status(StatusCode::MISDIRECTED_REQUEST));
         }
-        let hosts = self.routes.get(open.listener()).ok_or(StatusCode::NOT_FOUND)?;
-        let request = Request::new(request);
+        let hosts = self.routes.get(open.listener()).ok_or(NOT_FOUND)?;
+        let (request, mut budget) = (Request::new(request), Budget::new(steps));
         // The Ingresses of the most specific host. Other namespaces get none of its requests.
         let mut closest: &[(String, usize)] = &[];
-        let matched = candidates(host).enumerate().find_map(|(labels, hostname)| {
-            let (is_deep, rules) = (labels > 1 && !hostname.is_empty(), hosts.get(hostname)?);
-            let owners = closest;
+        for (labels, hostname) in candidates(host).enumerate() {
+            let Some(rules) = hosts.get(hostname) else { continue };
+            let (is_deep, owners) = (labels > 1 && !hostname.is_empty(), closest);
             if closest.is_empty() && !is_deep {
                 closest = &rules.owners;
             }
-            let is_owner = |namespace| owners.is_empty() || owners.iter().any(|(owner, _)| owner == namespace);
-            let entry = rules.find(&request.path, |entry| {
-                entry.matcher().matches(&request)
-                    && (!entry.is_ingress() || (!is_deep && is_owner(entry.compiled.part.namespace())))
-            })?;
-            Some(Matched::new(entry.clone(), rules.canary(entry).cloned()))
-        });
-        Ok((open, matched.ok_or(StatusCode::NOT_FOUND)?))
+            let is_owner = |namespace: &str| owners.is_empty() || owners.iter().any(|(owner, _)| owner == namespace);
+            let may_serve = |namespace: &str| !rules.is_ingress || (!is_deep && is_owner(namespace));
+            // Rules that may not serve the request are not evaluated, so they cannot fail it.
+            let Some((first, _)) = rules.owners.iter().find(|(owner, _)| may_serve(owner)) else { continue };
+            let mut payer = first.as_str();
+            let found = rules.find(&request.path, &mut budget, |entry, budget| {
+                let namespace = entry.compiled.part.namespace();
+                if !may_serve(namespace) {
+                    return budget.spend(1).map(|()| false);
+                }
+                payer = namespace;
+                entry.matcher().matches(&request, budget)
+            });
+            let Some(entry) = found.map_err(|_| Unrouted::Exhausted(payer.to_owned()))? else { continue };
+            let matched = Matched::of_request(entry, rules.canary(entry), &request, &mut budget);
+            return Ok((open, matched.map_err(|_| Unrouted::Exhausted(entry.compiled.part.namespace().to_owned()))?));
+        }
+        Err(NOT_FOUND)
     }
 
     /// Finds the rule for a connection to a listener that is not for HTTP.
@@ -210,7 +244,7 @@ impl<T> Table<T> {
     pub fn route_connection(&self, listener: &Listener, server_name: &str) -> Option<Matched<T>> {
         let hosts = self.routes.get(listener)?;
         let entry = candidates(server_name).find_map(|hostname| hosts.get(hostname)?.others.first())?;
-        Some(Matched::new(entry.clone(), None))
+        Some(Matched::new(entry.clone()))
     }
 
     fn server(&mut self, socket: &Socket) -> &mut Server<T> {
@@ -298,13 +332,28 @@ impl<T> Host<T> {
     }
 
     /// The best entry that `matches` accepts. `path` is in canonical form.
-    fn find<'a>(&'a self, path: &str, matches: impl Fn(&'a Entry<T>) -> bool) -> Option<&'a Entry<T>> {
-        let ends = std::iter::once(path.len()).chain(path.rmatch_indices('/').map(|(at, _)| at));
-        let mut lists = ends.filter(|end| *end <= PATH_BYTES_MAX).filter_map(|end| self.indexed.get(&path[..end]));
-        let indexed = lists.find_map(|list| list.iter().find(|entry| matches(entry)));
-        let mut better =
-            self.others.iter().take_while(|entry| indexed.is_none_or(|found| entry.order() < found.order()));
-        better.find(|entry| matches(entry)).or(indexed)
+    fn find<'a>(
+        &'a self,
+        path: &str,
+        budget: &mut Budget,
+        mut matches: impl FnMut(&'a Entry<T>, &mut Budget) -> Result<bool, Exhausted>,
+    ) -> Result<Option<&'a Entry<T>>, Exhausted> {
+        let mut first = |list: &'a [Entry<T>], budget: &mut Budget| {
+            list.iter()
+                .find_map(|it| matches(it, budget).map(|is_match| is_match.then_some(it)).transpose())
+                .transpose()
+        };
+        let slashes = path.get(..=PATH_BYTES_MAX).unwrap_or(path).rmatch_indices('/').map(|(at, _)| at);
+        let mut indexed = None;
+        for end in Some(path.len()).filter(|len| *len <= PATH_BYTES_MAX).into_iter().chain(slashes) {
+            budget.spend(1 + end / BYTES_PER_STEP)?;
+            indexed = first(self.indexed.get(&path[..end]).map_or(&[], Vec::as_slice), budget)?;
+            if indexed.is_some() {
+                break;
+            }
+        }
+        let better = self.others.partition_point(|entry| indexed.is_none_or(|found| entry.order() < found.order()));
+        Ok(first(&self.others[..better], budget)?.or(indexed))
     }
 
     fn canary(&self, entry: &Entry<T>) -> Option<&Entry<T>> {

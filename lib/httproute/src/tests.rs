@@ -47,9 +47,10 @@ fn request(line: &str) -> Parts {
 }
 
 fn winner(table: &Table, host: &str, line: &str) -> String {
-    match table.route(&socket(), None, host, &request(line)) {
+    match table.route(&socket(), None, host, &request(line), MATCH_STEPS_MAX) {
         Ok((_, matched)) => matched.target().map_or("500", |target| &target.service).to_owned(),
-        Err(status) => status.as_str().to_owned(),
+        Err(Unrouted::Status(status)) => status.as_str().to_owned(),
+        Err(Unrouted::Exhausted(namespace)) => panic!("{namespace}"),
     }
 }
 
@@ -111,10 +112,14 @@ fn the_most_specific_listener_and_hostname_win() {
     assert!(!intersects("*.a.test", "a.test") && !intersects("*.a.test", "*.b.test"));
 
     let table = gateway(&["a.test", "b.test"], true);
-    let status = |name, host| table.route(&socket(), name, host, &request("GET /")).err().unwrap();
-    assert_eq!(status(Some("a.test"), "b.test"), StatusCode::MISDIRECTED_REQUEST);
-    assert_eq!(status(None, "b.test"), StatusCode::MISDIRECTED_REQUEST, "the connection is older than TLS");
-    assert_eq!(status(Some("a.test"), "c.test"), StatusCode::NOT_FOUND);
+    let status = |name, host| table.route(&socket(), name, host, &request("GET /"), MATCH_STEPS_MAX).err().unwrap();
+    assert_eq!(status(Some("a.test"), "b.test"), Unrouted::Status(StatusCode::MISDIRECTED_REQUEST));
+    assert_eq!(
+        status(None, "b.test"),
+        Unrouted::Status(StatusCode::MISDIRECTED_REQUEST),
+        "the connection is older than TLS"
+    );
+    assert_eq!(status(Some("a.test"), "c.test"), Unrouted::Status(StatusCode::NOT_FOUND));
 }
 
 #[test]
@@ -134,8 +139,8 @@ fn filtered(prefix: &str, filter: &Value, line: &str) -> (Parts, Option<String>)
     let rule = json!({"matches": [{"path": path("PathPrefix", prefix)}], "filters": [filter], "backends": []});
     add(&mut table, (0, "a"), ["", ""], rule);
     let mut request = request(line);
-    let (_, matched) = table.route(&socket(), None, "h", &request).unwrap();
-    matched.rule().check().unwrap();
+    let (_, matched) = table.route(&socket(), None, "h", &request, MATCH_STEPS_MAX).unwrap();
+    matched.rule().check(&mut compile_budget()).unwrap();
     let answer = matched.filter_request(&mut request, Origin { scheme: "http", host: "h", port: 8080 });
     (request, answer.map(|it| format!("{} {}", it.status().as_str(), it.headers()["location"].to_str().unwrap())))
 }
@@ -179,7 +184,7 @@ fn unusable_rules_name_their_field() {
         (json!({"filters": [{"type": "URLRewrite"}]}), "filters[0].urlRewrite: must be set"),
         (json!({"backends": [{"filters": [length]}]}), "backendRefs[0].filters[0].responseHeaderModifier"),
     ] {
-        let why = from_value::<Rule>(rule).unwrap().check().unwrap_err();
+        let why = from_value::<Rule>(rule).unwrap().check(&mut compile_budget()).unwrap_err();
         assert!(why.starts_with(field), "{why}");
     }
 }
@@ -209,7 +214,7 @@ fn spellings_of_a_path_match_the_same_rule() {
         [("/a/b:c/d%2F", "/x/d%2F"), ("//a//b:c//d", "/x//d"), ("/a%2Fb%3Ac", "/x"), ("/a/b:c%2Fd", "/x/d")]
     {
         let mut request = request(&format!("GET {target}"));
-        let (_, matched) = table.route(&socket(), None, "a.test", &request).unwrap();
+        let (_, matched) = table.route(&socket(), None, "a.test", &request, MATCH_STEPS_MAX).unwrap();
         matched.filter_request(&mut request, Origin { scheme: "http", host: "a.test", port: 80 });
         assert_eq!((matched.target().unwrap().service.as_str(), request.uri.path()), ("deep", forwarded));
     }
@@ -232,7 +237,7 @@ fn with_regex() -> Annotations {
 }
 
 fn ingress_path(path: &str) -> Value {
-    json!([Match::of_ingress(path, "ImplementationSpecific", &with_regex()).unwrap()])
+    json!([Match::of_ingress(path, "ImplementationSpecific", &with_regex(), &mut compile_budget()).unwrap()])
 }
 
 #[test]
@@ -247,12 +252,12 @@ fn regular_expressions_of_ingresses_rank_by_length_and_rewrite() {
     assert_eq!(winners, ["a/ingress", "a/all-ingress", "a/solver-ingress"]);
     let rewritten = |target: &str| {
         let mut request = request(&format!("GET {target}"));
-        let (_, matched) = table.route(&socket(), None, "h", &request).unwrap();
+        let (_, matched) = table.route(&socket(), None, "h", &request, MATCH_STEPS_MAX).unwrap();
         let answer = matched.filter_request(&mut request, Origin { scheme: "http", host: "h", port: 80 });
         answer.map_or_else(|| request.uri.to_string(), |answer| answer.status().as_str().to_owned())
     };
     assert_eq!(["/api/a%3Fb?c", "/api", "/api../x"].map(rewritten), ["/public/a%3Fb?c", "/public/", "400"]);
-    let error = Match::of_ingress("/(?!api)", "Prefix", &with_regex()).unwrap_err();
+    let error = Match::of_ingress("/(?!api)", "Prefix", &with_regex(), &mut compile_budget()).unwrap_err();
     assert!(error.starts_with("path.value must be a regular expression: look-around"), "{error}");
 }
 
@@ -267,7 +272,7 @@ fn a_canary_serves_only_beside_a_rule_of_its_namespace() {
     add(&mut table, (2, "a/ingress"), ["", "h"], json!({"matches": ingress_path("/")}));
     let choice = |line: &str| {
         let request = request(line);
-        let (_, matched) = table.route(&socket(), None, "h", &request).unwrap();
+        let (_, matched) = table.route(&socket(), None, "h", &request, MATCH_STEPS_MAX).unwrap();
         let (target, _, choice) = matched.canary(&request.headers).unwrap();
         assert_eq!(target.service, "a/canary-ingress");
         choice
@@ -315,8 +320,8 @@ fn restrictions_cover_the_paths_that_they_do_in_ingress_nginx() {
     let (mut table, mut restricted) = (gateway(&[""], false), Annotations::default());
     restricted.policy.allowed.push("10.0.0.0/8".parse().unwrap());
     add(&mut table, (0, "a/open-ingress"), ["", "h"], json!({"matches": [{}]}));
-    let matches =
-        ["/admin", "/v[0-9]/keys"].map(|path| Match::of_ingress(path, "ImplementationSpecific", &restricted).unwrap());
+    let matches = ["/admin", "/v[0-9]/keys"]
+        .map(|path| Match::of_ingress(path, "ImplementationSpecific", &restricted, &mut compile_budget()).unwrap());
     add(&mut table, (1, "a/ingress"), ["", "h"], json!({"matches": matches}));
     let winners =
         |table: &Table| ["/admin.php", "/v1/keys", "/b"].map(|path| winner(table, "h", &format!("GET {path}")));
@@ -325,5 +330,46 @@ fn restrictions_cover_the_paths_that_they_do_in_ingress_nginx() {
     let mut part = table.get("a/ingress").unwrap().part.clone();
     part.close();
     table.insert("a/ingress", Compiled::new(part, ()));
-    assert_eq!(winners(&table), ["500"; 3]);
+    assert_eq!(winners(&table), ["500", "500", "a/open-ingress"]);
+}
+
+#[test]
+fn a_request_beyond_its_budget_gets_no_other_rule() {
+    let mut table = gateway(&[""], false);
+    add(&mut table, (0, "a/open-ingress"), ["", "*.test"], json!({"matches": [{}]}));
+    add(&mut table, (1, "a/ingress"), ["", "*.test"], json!({"matches": ingress_path("/x+$")}));
+    add(&mut table, (2, "b/ingress"), ["", "b.test"], json!({"matches": ingress_path("/b")}));
+    let request = request(&format!("GET /{}", "x".repeat(100)));
+    let error = |host, steps| table.route(&socket(), None, host, &request, steps).err();
+    assert_eq!([error("a.test", 100), error("a.test", 2_000)], [Some(Unrouted::Exhausted("a".to_owned())), None]);
+    assert_eq!(error("b.test", 100), Some(Unrouted::Status(StatusCode::NOT_FOUND)), "other hosts do not pay");
+}
+
+#[test]
+fn a_part_beyond_its_budget_keeps_its_paths_closed() {
+    let mut table = gateway(&[""], false);
+    add(&mut table, (0, "open"), ["", ""], json!({"matches": [{}]}));
+    let header = json!({"type": "RegularExpression", "name": "x", "value": "1+"});
+    let matches = json!([{"path": path("RegularExpression", "/ab?/x{9000}")}, {"headers": [header]}]);
+    add(&mut table, (1, "large"), ["", ""], json!({"matches": matches}));
+    assert!(table.get("large").unwrap().is_over_budget);
+    assert_eq!(["GET /a/x", "GET /b x:1", "GET /b"].map(|it| winner(&table, "h", it)), ["500", "500", "open"]);
+
+    let matches: Value = (0..1_025).map(|it| json!({"path": path("PathPrefix", &format!("/a/{it}"))})).collect();
+    add(&mut table, (1, "large"), ["", ""], json!({"matches": matches}));
+    let mut part = table.get("large").unwrap().part.clone();
+    part.close();
+    assert_eq!(part.entries(), 1);
+    table.insert("large", Compiled::new(part, ()));
+    assert_eq!(["GET /a/7", "GET /b"].map(|it| winner(&table, "h", it)), ["500", "open"]);
+    assert_eq!(["^/a(/|$)", "/a|/b", r"/a\(|/b", "/ab*"].map(closed::literal_start), ["/a", "", "", "/a"]);
+}
+
+#[test]
+fn the_budget_has_room_for_the_allowed_number_of_ordinary_paths() {
+    let mut budget = compile_budget();
+    for number in 0..500 {
+        let path = format!(r"/api/v[0-9]+/customers-{number}/[\w-]{{1,36}}/orders/[^/]+(/|$)(.*)");
+        Match::of_ingress(&path, "Prefix", &with_regex(), &mut budget).unwrap();
+    }
 }

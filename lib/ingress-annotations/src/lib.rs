@@ -21,4 +21,4 @@ pub use auth::{BasicAuth, ExternalAuth, Hash, Variables};
 pub use nginx::{Annotations, AuthSecret, BackendProtocol, Cors, Finding, Verdict};
 pub use own::Edge;
 pub use policy::{Affinity, Canary, HttpsRedirect, Limits, Policy};
-pub use value::regex;
+pub use value::header_pattern;

@@ -256,7 +256,8 @@ impl Reader<'_> {
         Some(Canary {
             header: self.get("canary-by-header", token),
             header_value: self.get("canary-by-header-value", text),
-            header_pattern: self.get("canary-by-header-pattern", |value| value::regex(value).and_then(|_| text(value))),
+            header_pattern: self
+                .get("canary-by-header-pattern", |value| value::header_pattern(value).and_then(|_| text(value))),
             cookie: self.get("canary-by-cookie", token),
             weight: self.get("canary-weight", number(0..=1_000_000)).unwrap_or(0),
             weight_total: self.get("canary-weight-total", number(1..=1_000_000)).unwrap_or(100),

@@ -79,3 +79,11 @@ fn the_proxy_protocol_needs_trusted_proxies() {
     let error = Edge::parse(&annotations(&[("ingress.skep.io/proxy-protocol", "true")])).unwrap_err();
     assert_eq!(error, "metadata.annotations[ingress.skep.io/proxy-protocol]: needs ingress.skep.io/trusted-proxies");
 }
+
+#[test]
+fn a_canary_pattern_has_a_budget() {
+    let is_refused = |pattern: &str| {
+        Annotations::parse(&annotations(&[("canary", "true"), ("canary-by-header-pattern", pattern)])).is_refused()
+    };
+    assert_eq!([r"(?i)^[\w-]{1,64}$", &"a".repeat(700), &"a".repeat(1_000)].map(is_refused), [false, false, true]);
+}

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use http::HeaderName;
 use ipnet::IpNet;
-use regex::{Regex, RegexBuilder};
+use skep_regex::{Budget, Options, Regex};
 
-/// The memory of a compiled regular expression of a route, and of its cache. A rule with a larger
-/// one is not accepted, and the status of the route says so.
+/// The steps for compiling an Ingress's `canary-by-header-pattern`. With more, the Ingress is not
+/// served.
 #[doc(alias = "limit")]
-const REGEX_BYTES_MAX: usize = 1 << 18;
+const HEADER_PATTERN_STEPS_MAX: usize = 1 << 17;
 /// Address ranges in one annotation of an Ingress or a Gateway. With more, it is not served.
 #[doc(alias = "limit")]
 const RANGES_MAX: usize = 4_096;
@@ -20,17 +20,14 @@ const TEXT_BYTES_MAX: usize = 4_096;
 
 pub(crate) type Parsed<T> = Result<T, String>;
 
-/// Compiles a regular expression of a tenant.
+/// Compiles a canary's pattern. Its budget is small, because annotations are parsed often.
 ///
 /// # Errors
-/// The syntax is not that of the `regex` crate, or the expression is too large. The message has one
-/// line.
-pub fn regex(text: &str) -> Parsed<Regex> {
-    RegexBuilder::new(text).size_limit(REGEX_BYTES_MAX).dfa_size_limit(REGEX_BYTES_MAX).build().map_err(|error| {
-        let error = error.to_string();
-        let cause = error.lines().last().unwrap_or_default().trim_start_matches("error: ");
-        format!("must be a regular expression: {cause}")
-    })
+/// The pattern is malformed or too expensive.
+pub fn header_pattern(text: &str) -> Parsed<Regex> {
+    let options = Options { is_for_ascii: true, ..Options::new(HEADER_PATTERN_STEPS_MAX) };
+    Regex::new(text, options, &mut Budget::new(HEADER_PATTERN_STEPS_MAX))
+        .map_err(|why| format!("must be a regular expression: {why}"))
 }
 
 /// The values of Go's `strconv.ParseBool`.

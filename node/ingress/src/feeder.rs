@@ -6,21 +6,26 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
-use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use futures::{FutureExt as _, StreamExt as _};
 use k8s_openapi::api::core::v1::{Node, Secret};
 use kube::api::{Patch, PatchParams};
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{Config, Event, watcher};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
+use skep_fair::FairQueue;
 use skep_httproute::{NAMESPACE, PART_KEY, Part, REPORT_ANNOTATION, Report};
 use skep_informer::{EventType, Recorder};
-use skep_netstream::Replica;
-use skep_proxy::{Input, Options, Ports, Process};
+use skep_netmodel::ObjectName;
+use skep_netstream::v1::Kind;
+use skep_netstream::{Item, Mark, Replica};
+use skep_proxy::{Input, Options, Ports, Process, SetAside};
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::Role;
+use crate::addresses::{self, Addresses};
 use crate::endpoints::Endpoints;
 use crate::metrics::Metrics;
 use crate::routes::{Routes, Skipped};
@@ -29,6 +34,8 @@ use crate::routes::{Routes, Skipped};
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Changes wait while the Node is patched.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The events that are read before the next part is sent, so that a backlog is in the fair queue.
+const EVENTS_PER_TURN: usize = 64;
 
 pub(crate) struct Feeder<'a> {
     name: &'a str,
@@ -37,8 +44,12 @@ pub(crate) struct Feeder<'a> {
     recorder: &'a Recorder,
     routes: Routes,
     endpoints: Endpoints,
-    /// The parts that the process has yet to get.
+    addresses: Addresses,
+    /// The parts that the process has yet to get, and their order.
     changed: BTreeSet<String>,
+    queue: FairQueue<String>,
+    /// The parts during which a process has failed, and that have not loaded since.
+    suspects: BTreeSet<String>,
     /// The parts that a running list has not had yet.
     unlisted: BTreeSet<String>,
     is_listed: bool,
@@ -54,7 +65,11 @@ struct Running {
     parts: HashMap<String, BTreeSet<String>>,
     /// The number of parts that use each Service.
     services: HashMap<String, usize>,
-    /// Whether all changes are in effect, and all sockets are open.
+    /// The parts that have listeners.
+    listening: BTreeSet<String>,
+    /// Whether listeners have changed since the sockets were last opened.
+    must_sync: bool,
+    /// Whether all sockets are open.
     is_synced: bool,
     metrics: Metrics,
 }
@@ -63,38 +78,64 @@ impl<'a> Feeder<'a> {
     pub(crate) fn new(name: &'a str, options: &'a Options, client: &'a Client, recorder: &'a Recorder) -> Self {
         let (changed, unlisted, is_listed, running, report) = Default::default();
         let (routes, endpoints) = (Routes::new(), Endpoints::new());
-        Self { name, options, client, recorder, routes, endpoints, changed, unlisted, is_listed, running, report }
+        let (addresses, queue, suspects) = Default::default();
+        Self {
+            name,
+            options,
+            client,
+            recorder,
+            routes,
+            endpoints,
+            addresses,
+            changed,
+            queue,
+            suspects,
+            unlisted,
+            is_listed,
+            running,
+            report,
+        }
     }
 
     pub(crate) async fn run(mut self, mut role: watch::Receiver<Role>, replica: &Replica) -> Infallible {
         let secrets = Api::<Secret>::namespaced(self.client.clone(), NAMESPACE);
         let mut events = pin!(watcher(secrets, Config::default().page_size(100)).default_backoff());
-        let (mut updates, mut tick) = (pin!(self.endpoints.follow(replica)), interval(INTERVAL));
+        let reader = replica.reader(&[Kind::Node, Kind::Service, Kind::Slice]);
+        let (mut items, mut tick) = (reader.items(), interval(INTERVAL));
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.report = role.borrow().report.clone();
         let (mut mark, mut has_endpoints, mut has_failed, mut reported) = (None, false, false, self.report.clone());
         loop {
-            let mut is_tick = false;
+            let (mut is_tick, mut failure) = (false, None);
+            let has_work = self.running.is_some() && !self.queue.is_empty();
             tokio::select! {
-                Some(event) = events.next() => match event {
-                    Ok(event) => self.observe(event),
-                    Err(error) => tracing::warn!(%error, "failed to watch routes; retrying"),
-                },
-                Some(end) = updates.next() => (mark, has_endpoints) = (Some(end), true),
+                Some(first) = events.next() => {
+                    let ready = std::iter::from_fn(|| events.next().now_or_never()?).take(EVENTS_PER_TURN);
+                    std::iter::once(first).chain(ready).for_each(|event| match event {
+                        Ok(event) => self.observe(event),
+                        Err(error) => tracing::warn!(%error, "failed to watch routes; retrying"),
+                    });
+                }
+                Some(first) = items.next() => (mark, has_endpoints) = (self.observe_update(first, &mut items).await, true),
                 Ok(()) = role.changed() => reported = role.borrow().report.clone(),
                 _ = tick.tick() => (is_tick, has_failed) = (true, false),
-                Some(error) = async { Some(self.running.as_mut()?.process.exited().await) } => self.replace(&error).await,
+                Some(error) = async { Some(self.running.as_mut()?.process.exited().await) } => failure = Some(error),
+                () = tokio::task::yield_now(), if has_work => {}
             }
             if !self.is_listed || !has_endpoints {
                 continue;
             }
-            if (self.running.is_some() || !has_failed)
-                && let Err(error) = self.apply(is_tick).await
-            {
-                self.replace(&error).await;
-                has_failed = true;
+            if failure.is_none() && (self.running.is_some() || !has_failed) {
+                failure = self.apply(is_tick).await.err();
+                has_failed |= failure.is_some();
             }
-            mark.take().into_iter().for_each(|mark| mark.done());
+            if let Some(error) = failure {
+                // A reader without pending changes counts as current, so it starts a new list.
+                drop(items);
+                (items, mark, has_endpoints) = (reader.items(), None, false);
+                self.replace(&error).await;
+            }
+            mark.take_if(|_| self.running.is_some()).into_iter().for_each(Mark::done);
             if self.report != reported && !has_failed {
                 match self.patch_node().await {
                     Ok(()) => reported.clone_from(&self.report),
@@ -104,6 +145,21 @@ impl<'a> Feeder<'a> {
                     }
                 }
             }
+        }
+    }
+
+    /// Reads one update of the network stream, and returns its end.
+    async fn observe_update(&mut self, mut item: Item, rest: &mut BoxStream<'static, Item>) -> Option<Mark> {
+        loop {
+            match item {
+                Item::End(mark) => return Some(mark),
+                Item::Slice(event) => self.endpoints.observe(event),
+                Item::Node(event) => self.addresses.observe(event, addresses::of_node),
+                Item::Service(event) => self.addresses.observe(event, addresses::of_service),
+                _ => {}
+            }
+            tokio::task::consume_budget().await;
+            item = rest.next().await?;
         }
     }
 
@@ -123,52 +179,91 @@ impl<'a> Feeder<'a> {
     }
 
     fn set(&mut self, name: &str, part: Option<Part>) {
-        for name in self.routes.set(name, part) {
-            self.routes.refusal(&name).into_iter().for_each(|skipped| warn(self.recorder, &name, skipped));
-            self.changed.insert(name);
+        self.routes.set(name, part).into_iter().for_each(|key| self.enqueue(key));
+    }
+
+    fn enqueue(&mut self, ObjectName { namespace, name }: ObjectName) {
+        self.routes.refusal(&name).into_iter().for_each(|skipped| warn(self.recorder, &name, skipped));
+        if self.changed.insert(name.clone()) {
+            self.queue.push(&namespace, name);
         }
     }
 
-    /// Starts a process if there is none, and waits until all changes are in effect.
+    /// Starts a process if there is none. Then sends all endpoints and addresses that have changed,
+    /// and the next part, and waits until they are in effect.
     async fn apply(&mut self, is_tick: bool) -> io::Result<()> {
-        let running = match &mut self.running {
-            Some(running) => running,
-            none => {
-                self.changed = self.routes.names();
-                let (process, metrics) = (Process::start(self.options).await?, Metrics::new());
-                none.insert(Running {
-                    process,
-                    parts: HashMap::new(),
-                    services: HashMap::new(),
-                    is_synced: false,
-                    metrics,
-                })
-            }
-        };
-        // A new process, or a retry for its sockets.
-        let mut must_sync = !running.is_synced && (is_tick || running.parts.is_empty());
-        for service in
-            self.endpoints.take_changed().into_iter().filter(|service| running.services.contains_key(service))
-        {
-            running.process.apply(Input::Endpoints(service.clone(), self.endpoints.ports(&service))).await?;
-            must_sync = true;
+        if self.running.is_none() {
+            self.start().await?;
         }
-        for name in std::mem::take(&mut self.changed) {
-            running.set_part(&name, self.routes.served(&name), &self.endpoints).await?;
-            must_sync = true;
+        self.send_endpoints().await?;
+        if let Some((turn, name)) = self.queue.pop() {
+            self.changed.remove(&name);
+            let began = Instant::now();
+            let sent = self.send_part(&name).await;
+            self.queue.finish(turn, began.elapsed());
+            sent?;
         }
-        if must_sync {
+        let Some(running) = &mut self.running else { return Ok(()) };
+        if std::mem::take(&mut running.must_sync) || (is_tick && !running.is_synced) {
             let synced = running.process.sync(self.report.clone()).await?;
             (self.report, running.is_synced) = (synced.report, synced.is_complete);
-            for name in synced.panicked.iter().take(running.parts.len()) {
-                let why = "the ingress proxy panicked, which is a bug in Skep";
-                self.routes.skipped(name, "NodePanicked", why).into_iter().for_each(|it| warn(self.recorder, name, it));
-            }
         }
         if is_tick {
             running.metrics.update(running.process.stats().await?, |name| self.routes.labels(name));
         }
         Ok(())
+    }
+
+    /// Starts a process with all parts. It takes over at its first sync.
+    async fn start(&mut self) -> io::Result<()> {
+        let (process, metrics) = (Process::start(self.options).await?, Metrics::new());
+        let (parts, services, listening) = Default::default();
+        let running = Running { process, parts, services, listening, must_sync: true, is_synced: false, metrics };
+        // A process that fails at once says nothing about a part.
+        self.running.insert(running).process.flush().await?;
+        (self.changed, self.queue) = Default::default();
+        self.addresses.resend();
+        self.send_endpoints().await?;
+        for name in self.routes.names() {
+            self.send_part(&name).await?;
+        }
+        // The closed forms of parts that were just set aside.
+        for name in self.changed.clone() {
+            self.send_part(&name).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_endpoints(&mut self) -> io::Result<()> {
+        let Some(Running { process, services, .. }) = &mut self.running else { return Ok(()) };
+        let mut changes = Vec::from_iter(self.addresses.take_changed());
+        for service in self.endpoints.take_changed().into_iter().filter(|service| services.contains_key(service)) {
+            changes.push(Input::Endpoints(service.clone(), self.endpoints.ports(&service)));
+        }
+        if changes.is_empty() {
+            return Ok(());
+        }
+        for change in changes {
+            process.apply(change).await?;
+        }
+        process.flush().await.map(drop)
+    }
+
+    /// Each part has the process's timeout to itself, so a failure has one suspect.
+    async fn send_part(&mut self, name: &str) -> io::Result<()> {
+        let Some(running) = &mut self.running else { return Ok(()) };
+        let sent = running.set_part(name, self.routes.served(name), &self.endpoints).await;
+        let why = match &sent {
+            Ok(why) => {
+                self.suspects.remove(name);
+                *why
+            }
+            Err(_) => (!self.suspects.insert(name.to_owned())).then_some(SetAside::Failed),
+        };
+        if let Some(why) = why {
+            self.routes.set_aside(name, why).into_iter().for_each(|key| self.enqueue(key));
+        }
+        sent.map(drop)
     }
 
     async fn replace(&mut self, error: &io::Error) {
@@ -193,7 +288,15 @@ impl<'a> Feeder<'a> {
 
 impl Running {
     /// New Services come before the part, and unused ones go after it.
-    async fn set_part(&mut self, name: &str, part: Option<Part>, endpoints: &Endpoints) -> io::Result<()> {
+    async fn set_part(
+        &mut self,
+        name: &str,
+        part: Option<Part>,
+        endpoints: &Endpoints,
+    ) -> io::Result<Option<SetAside>> {
+        let listens = part.as_ref().is_some_and(|part| !part.listeners.is_empty());
+        self.must_sync |= self.listening.remove(name) || listens;
+        self.listening.extend(listens.then(|| name.to_owned()));
         let used: BTreeSet<String> = part.iter().flat_map(|part| part.targets()).map(|it| it.service.clone()).collect();
         for service in &used {
             let users = self.services.entry(service.clone()).or_default();
@@ -216,7 +319,7 @@ impl Running {
                 self.process.apply(Input::Endpoints(service, Ports::new())).await?;
             }
         }
-        Ok(())
+        self.process.flush().await
     }
 }
 

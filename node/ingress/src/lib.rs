@@ -8,12 +8,15 @@
 //! * a node that is not chosen has no watch, no process and no table for this;
 //! * a new process takes over only after all parts and endpoints were read;
 //! * the process gets only the endpoints of Services that its routes name;
-//! * the node acknowledges a revision only when new requests go to its endpoints.
+//! * the node acknowledges a revision only when new requests go to its endpoints, so none
+//!   while the process hangs or is down;
+//! * namespaces take turns with their parts, and a part that the process cannot load is set aside.
 //!
 //! Tasks: one copies the process's log.
 
 #![forbid(unsafe_code)]
 
+mod addresses;
 mod endpoints;
 mod feeder;
 mod metrics;
@@ -47,7 +50,7 @@ struct Role {
 }
 
 /// Runs until `stop`, which leaves the proxy running. `name` is that of the node. `node` has the
-/// events of its Node, and `replica` the EndpointSlices.
+/// events of its Node, and `replica` all Nodes, Services and EndpointSlices.
 pub async fn run(
     (name, options): (String, Options),
     client: Client,

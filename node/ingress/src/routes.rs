@@ -1,19 +1,21 @@
 //! Decides which parts fit into the routing table.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::ObjectReference;
-use skep_httproute::{Match, Part, Route};
+use skep_httproute::{Match, PART_ENTRIES_MAX, Part, Route};
 use skep_netmodel::{ObjectName, Quota};
+use skep_proxy::SetAside;
 
 /// The entries that the Ingresses, routes and Gateways of one namespace have in the ingress
 /// proxy: matches times hostnames times listeners. A match with more than a path counts as 32,
 /// and a regular expression or a Gateway's listener as 1,024. Beyond the limit, the largest objects
-/// are not served and get an Event.
+/// answer 500 and get an Event.
 #[doc(alias = "limit")]
 const NAMESPACE_ROUTE_ENTRIES_MAX: u64 = 1 << 19;
-/// The entries of all namespaces in the ingress proxy. Beyond the limit, the largest objects are
-/// not served and get an Event.
+/// The entries of all namespaces in the ingress proxy. Beyond the limit, the largest objects
+/// answer 500 and get an Event.
 #[doc(alias = "limit")]
 const PROXY_ROUTE_ENTRIES_MAX: u64 = 1 << 22;
 /// A compiled regular expression takes as much memory as this many entries.
@@ -30,6 +32,10 @@ pub(crate) struct Routes {
     /// Keyed by Secret name.
     parts: HashMap<String, Part>,
     quota: Quota,
+    /// Room for the closed forms of the parts that are not served.
+    closed: Quota,
+    /// The parts that the proxy could not load, until they change.
+    set_aside: HashMap<String, SetAside>,
 }
 
 /// Why an object is not served.
@@ -42,7 +48,8 @@ pub(crate) struct Skipped {
 
 impl Routes {
     pub(crate) fn new() -> Self {
-        Self { parts: HashMap::new(), quota: Quota::new(NAMESPACE_ROUTE_ENTRIES_MAX, PROXY_ROUTE_ENTRIES_MAX) }
+        let [quota, closed] = [(); 2].map(|()| Quota::new(NAMESPACE_ROUTE_ENTRIES_MAX, PROXY_ROUTE_ENTRIES_MAX));
+        Self { parts: HashMap::new(), quota, closed, set_aside: HashMap::new() }
     }
 
     pub(crate) fn names(&self) -> BTreeSet<String> {
@@ -51,32 +58,78 @@ impl Routes {
 
     /// Sets or removes the part of a Secret. Returns those that may have changed, or gained or lost
     /// room by that.
-    pub(crate) fn set(&mut self, name: &str, part: Option<Part>) -> Vec<String> {
+    pub(crate) fn set(&mut self, name: &str, part: Option<Part>) -> Vec<ObjectName> {
         if self.parts.get(name) == part.as_ref() {
             return Vec::new();
         }
         let former = self.parts.remove(name);
         let Some(key) = part.as_ref().or(former.as_ref()).map(|part| key(name, part)) else { return Vec::new() };
-        let others = self.quota.set(&key, part.as_ref().map_or(0, entries));
+        let size = part.as_ref().filter(|part| part.entries() <= PART_ENTRIES_MAX).map_or(0, entries);
+        let others = self.quota.set(&key, size);
+        self.set_aside.remove(name);
         self.parts.extend(part.map(|part| (name.to_owned(), part)));
-        others.iter().map(|other| other.name.as_str()).chain([name]).map(str::to_owned).collect()
+        self.fit_closed(others.into_iter().map(Arc::unwrap_or_clone).chain([key]).collect())
     }
 
-    /// The part of a Secret, if it has room. Otherwise a restricted one is closed.
-    pub(crate) fn served(&self, name: &str) -> Option<Part> {
-        let part = self.parts.get(name)?;
-        if self.quota.refusal(&key(name, part)).is_none() {
-            return Some(part.clone());
+    /// Stops serving a part. Returns those that have changed by that.
+    pub(crate) fn set_aside(&mut self, name: &str, why: SetAside) -> Vec<ObjectName> {
+        let Some(part) = self.parts.get(name).filter(|_| !self.set_aside.contains_key(name)) else { return Vec::new() };
+        self.set_aside.insert(name.to_owned(), why);
+        self.fit_closed(vec![key(name, part)])
+    }
+
+    /// Updates the room that the closed forms of `changed` take, and adds those that this affects.
+    fn fit_closed(&mut self, changed: Vec<ObjectName>) -> Vec<ObjectName> {
+        let mut others = BTreeSet::new();
+        for key in &changed {
+            let size = self.closed_form(&key.name).map_or(0, |part| part.entries() as u64);
+            others.extend(self.closed.set(key, size));
         }
-        let mut closed = part.is_restricted.then(|| part.clone())?;
-        closed.close();
-        Some(closed)
+        others.into_iter().map(Arc::unwrap_or_clone).chain(changed).collect()
     }
 
-    /// Why the part of a Secret has no room.
+    /// `None` if the part is served.
+    fn closed_form(&self, name: &str) -> Option<Part> {
+        let mut part = self.problem(name).and(self.parts.get(name))?.clone();
+        part.close();
+        if self.set_aside.get(name) == Some(&SetAside::Failed) {
+            part.certificates.clear();
+        }
+        Some(part)
+    }
+
+    /// The part of a Secret, or its closed form. If there is no room even for that, only a
+    /// restricted Ingress stays, with two entries for each host.
+    pub(crate) fn served(&self, name: &str) -> Option<Part> {
+        let Some(mut closed) = self.closed_form(name) else { return self.parts.get(name).cloned() };
+        let has_room = self.closed.refusal(&key(name, &closed)).is_none();
+        if !has_room {
+            closed.close_hosts();
+        }
+        Some(closed).filter(|it| !it.routes.is_empty() && (has_room || it.is_restricted))
+    }
+
+    /// Why the part of a Secret is not served.
     pub(crate) fn refusal(&self, name: &str) -> Option<Skipped> {
-        let refusal = self.quota.refusal(&key(name, self.parts.get(name)?))?;
-        self.skipped(name, "LimitExceeded", &format!("spec: for its rules, hostnames and listeners, {refusal}"))
+        self.problem(name).and_then(|(reason, why)| self.skipped(name, reason, &why))
+    }
+
+    fn problem(&self, name: &str) -> Option<(&'static str, String)> {
+        let part = self.parts.get(name)?;
+        let why = match self.set_aside.get(name) {
+            Some(SetAside::Failed) => {
+                return Some((
+                    "NodePanicked",
+                    "the ingress proxy failed to load it, which is a bug in Skep".to_owned(),
+                ));
+            }
+            Some(SetAside::OverBudget) => "its regular expressions are too expensive to compile".to_owned(),
+            None if part.entries() > PART_ENTRIES_MAX => {
+                format!("its matches times hostnames times listeners must be at most {PART_ENTRIES_MAX}")
+            }
+            None => format!("for its rules, hostnames and listeners, {}", self.quota.refusal(&key(name, part))?),
+        };
+        Some(("LimitExceeded", format!("spec: {why}")))
     }
 
     /// The kind, the namespace and the name of the object of a Secret, whose name begins with the
@@ -89,7 +142,7 @@ impl Routes {
     }
 
     /// A node cannot read the object, so the UID is missing.
-    pub(crate) fn skipped(&self, secret: &str, reason: &'static str, why: &str) -> Option<Skipped> {
+    fn skipped(&self, secret: &str, reason: &'static str, why: &str) -> Option<Skipped> {
         let [kind, namespace, name] = self.labels(secret)?;
         let api_version = if kind == "Ingress" { "networking.k8s.io/v1" } else { "gateway.networking.k8s.io/v1" };
         let [api_version, own_kind, own_namespace, own_name] =
@@ -112,7 +165,7 @@ fn key(name: &str, part: &Part) -> ObjectName {
 fn entries(part: &Part) -> u64 {
     let of_route = |route: &Route| {
         let weight = |it: &Match| match it.method.is_none() && it.headers.is_empty() && it.query_params.is_empty() {
-            true => 1,
+            true => 1 + it.path().len() / 64,
             false => CONDITIONAL_ENTRIES,
         };
         let matches: usize = route.rules.iter().map(|rule| rule.matches.iter().map(weight).sum::<usize>().max(1)).sum();
@@ -121,7 +174,7 @@ fn entries(part: &Part) -> u64 {
     };
     let heavy = part.listeners.len() + usize::from(part.policy.canary.is_some());
     (part.routes.iter().map(of_route).sum::<usize>()
-        + part.certificates.len()
+        + part.certificates.iter().map(|it| it.hosts.len()).sum::<usize>()
         + part.backend_tls.len()
         + heavy * HEAVY_ENTRIES) as u64
 }
@@ -142,18 +195,38 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_part_of_a_full_namespace_is_left_out_until_there_is_room() {
+    fn the_largest_part_of_a_full_namespace_is_closed_until_there_is_room() {
         let mut routes = Routes::new();
-        let served =
-            |routes: &Routes| Vec::from_iter(routes.names().into_iter().filter(|it| routes.served(it).is_some()));
+        let served = |routes: &Routes| {
+            Vec::from_iter(routes.names().into_iter().filter(|it| routes.served(it).as_ref() == routes.parts.get(it)))
+        };
         let most = NAMESPACE_ROUTE_ENTRIES_MAX as usize / HEAVY_ENTRIES;
         routes.set("httproute-1", part("a/large", "RegularExpression", most));
         routes.set("ingress-2", part("b/other", "Exact", 1));
-        assert!(routes.set("ingress-3", part("a/small", "Exact", 1)).contains(&"httproute-1".to_owned()));
+        assert!(routes.set("ingress-3", part("a/small", "Exact", 1)).contains(&ObjectName::new("a", "httproute-1")));
         let skipped = routes.refusal("httproute-1").unwrap();
         assert!(skipped.message.ends_with("is 524288 in total; HTTPRoute a/large is not served"), "{skipped:?}");
         assert_eq!(served(&routes), ["ingress-2", "ingress-3"]);
-        assert!(routes.set("ingress-3", None).contains(&"httproute-1".to_owned()));
+        assert!(routes.set("ingress-3", None).contains(&ObjectName::new("a", "httproute-1")));
         assert_eq!(served(&routes), ["httproute-1", "ingress-2"]);
+    }
+
+    #[test]
+    fn a_part_that_is_too_large_or_fails_is_closed_until_it_changes() {
+        let (mut routes, name) = (Routes::new(), "httproute-1");
+        let mut large = part("a/web", "Exact", 257).unwrap();
+        large.routes[0].hostnames = (0..PART_ENTRIES_MAX / 256).map(|it| it.to_string()).collect();
+        routes.set(name, Some(large));
+        assert_eq!(
+            (routes.refusal(name).unwrap().reason, routes.served(name).unwrap().entries()),
+            ("LimitExceeded", 256)
+        );
+
+        routes.set(name, part("a/web", "RegularExpression", 1));
+        assert_eq!([(); 2].map(|()| routes.set_aside(name, SetAside::Failed).len()), [1, 0]);
+        assert_eq!(routes.refusal(name).unwrap().reason, "NodePanicked");
+        assert_eq!(routes.served(name).unwrap().routes[0].rules[0].matches[0].regexes(), 0);
+        routes.set(name, part("a/web", "Exact", 1));
+        assert!(routes.refusal(name).is_none());
     }
 }

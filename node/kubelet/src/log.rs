@@ -14,7 +14,7 @@ use std::path::PathBuf;
 pub(crate) use follow::{Follow, LogOptions, stream};
 pub(crate) use kept::{GonePod, keep};
 pub(crate) use links::LogLinks;
-pub(crate) use merged::{Filter, Labels, send as send_merged};
+pub(crate) use merged::{Filter, Labels, pattern, send as send_merged};
 pub(crate) use rotate::run as rotate;
 
 use record::Record;

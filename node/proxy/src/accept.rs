@@ -47,7 +47,7 @@ pub(crate) async fn accept(tcp: TcpListener, port: Arc<Port>) {
         }
         let stream = port.proxy.connections.accept(&tcp).await;
         let settings = |open: &Open<State>| (open.listener().tls, Arc::clone(&open.compiled.state.edge));
-        let Some((has_tls, edge)) = port.proxy.table().any_listener(&port.socket).map(settings) else { continue };
+        let Some((has_tls, edge)) = port.proxy.tables.read().any_listener(&port.socket).map(settings) else { continue };
         let connection = Connection::new(Arc::clone(&port), stream.connection().clone(), edge);
         tokio::spawn(async move {
             let peer = connection.handle.peer();
@@ -85,7 +85,7 @@ async fn start(mut stream: Socket, connection: &mut Connection, has_tls: bool) -
     let (accepted, bytes) = read_hello(&mut stream).await?;
     let name = accepted.client_hello().server_name().unwrap_or_default().trim_end_matches('.').to_owned();
     let (open, certificate, matched) = {
-        let (table, socket) = (connection.port.proxy.table(), &connection.port.socket);
+        let (table, socket) = (connection.port.proxy.tables.read(), &connection.port.socket);
         let open = table.listener(socket, &name).ok_or_else(|| io::Error::other("no listener has the server name"))?;
         let unrouted = || io::Error::other("no TLSRoute has the server name");
         let matched = match open.listener().mode {

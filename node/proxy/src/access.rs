@@ -63,7 +63,8 @@ pub(crate) async fn authenticate(
         return Ok(Vec::new());
     }
     if let Some(auth) = &policy.basic_auth {
-        match Box::pin(basic_auth::check(auth, &routed.matched.compiled().state.passwords, &head.headers)).await {
+        let route = routed.matched.compiled();
+        match Box::pin(basic_auth::check(auth, route.part.namespace(), &route.state.passwords, &head.headers)).await {
             Ok(()) if policy.satisfy_any => return Ok(Vec::new()),
             Err(refusal) if !policy.satisfy_any || policy.external_auth.is_none() => return Err(refusal),
             _ => {}
@@ -83,7 +84,7 @@ fn needs_https(routed: &Routed<'_>, policy: &Policy, socket: &Socket) -> bool {
         HttpsRedirect::WithCertificate => {
             let (https, part) =
                 (Socket { gateway: socket.gateway.clone(), port: 443 }, &routed.matched.compiled().part);
-            routed.proxy.table().has_certificate(&https, routed.original.host, part.namespace())
+            routed.proxy.tables.read().has_certificate(&https, routed.original.host, part.namespace())
         }
     }
 }

@@ -1,7 +1,7 @@
 //! HTTP basic authentication (RFC 7617).
 
 use std::collections::HashSet;
-use std::sync::Mutex;
+use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -9,23 +9,24 @@ use base64::prelude::BASE64_STANDARD;
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderMap, StatusCode};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
+use skep_fair::{FairPool, PoolLimits};
 use skep_ingress_annotations::{BasicAuth, Hash};
-use tokio::sync::Semaphore;
 
 use crate::access::retry_later;
 use crate::forward::Local;
 use crate::state::lock;
 
-/// How long a request waits for an ingress proxy to hash its password. It hashes one at a time,
-/// with Ingresses taking turns. Then the response is 503.
+/// How long a request waits for an ingress proxy to hash its password. It hashes two at a time,
+/// and one for each namespace. Then the response is 503.
 #[doc(alias = "limit")]
 const HASH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The cost of SHA-crypt grows with the password's length.
 const CREDENTIALS_BYTES_MAX: usize = 384;
 const VERIFIED_MAX: usize = 4_096;
 
-/// So that wrong passwords take at most one CPU.
-static HASHING: Semaphore = Semaphore::const_new(1);
+/// So that a namespace's passwords take at most one CPU, and leave one to the others.
+static HASHING: LazyLock<FairPool> =
+    LazyLock::new(|| FairPool::new(PoolLimits { permits: 2, tenant_permits: 1, tenant_waiters: 4_096 }));
 
 /// The state of an Ingress with basic authentication.
 #[derive(Default)]
@@ -36,7 +37,12 @@ pub(crate) struct Passwords {
     turn: tokio::sync::Mutex<()>,
 }
 
-pub(crate) async fn check(auth: &BasicAuth, passwords: &Passwords, headers: &HeaderMap) -> Result<(), Local> {
+pub(crate) async fn check(
+    auth: &BasicAuth,
+    namespace: &str,
+    passwords: &Passwords,
+    headers: &HeaderMap,
+) -> Result<(), Local> {
     let refusal = || {
         let challenge = format!("Basic realm=\"{}\"", auth.realm).try_into().ok();
         let headers = Vec::from_iter(challenge.map(|value| (WWW_AUTHENTICATE, value)));
@@ -52,9 +58,9 @@ pub(crate) async fn check(auth: &BasicAuth, passwords: &Passwords, headers: &Hea
     let hashing = async {
         let _turn = passwords.turn.lock().await;
         if is_known() {
-            return true;
+            return Some(true);
         }
-        let (permit, hash, password) = (HASHING.acquire().await, hash.clone(), password.to_owned());
+        let (permit, hash, password) = (HASHING.acquire(namespace).await.ok()?, hash.clone(), password.to_owned());
         let verify = move || {
             let _permit = permit;
             verify(&hash, &password)
@@ -64,9 +70,9 @@ pub(crate) async fn check(auth: &BasicAuth, passwords: &Passwords, headers: &Hea
         if is_right && verified.len() < VERIFIED_MAX {
             verified.insert(key.as_ref().to_vec());
         }
-        is_right
+        Some(is_right)
     };
-    let is_right = tokio::time::timeout(HASH_TIMEOUT, hashing).await.map_err(|_| {
+    let is_right = tokio::time::timeout(HASH_TIMEOUT, hashing).await.ok().flatten().ok_or_else(|| {
         skep_https::count_refusal("ingress passwords", "full");
         retry_later(StatusCode::SERVICE_UNAVAILABLE, None)
     })?;
@@ -103,6 +109,21 @@ user2:$5$9oMwmVKsnf9uYO8l$fOwIup9CgDp/3.cJ8EXcttoRnB78Zn5.2XmIZEJub3/
 user5:$6$8h.X4lTZtgPbIBnx$RosEfOyjdJJwFvr7gcgn5tlfBcOxPaW41aCRrG5bKPXN7GhxNMX4NaaTSfdaAoh9Xdw3uOsZslA.lnRJR6BKH1
 user5r6000:$6$rounds=6000$I.JcWIFEzEsIACNb$8OOn4h16IU320OqcluU0g0Uq2ayGDJzh23lLfS62f.OSKsHDC9CZ946Pt7ArsTu64lEvdU9n/ljf9kB0trSwa/
 users:{SHA}W8r/fyL/UzygmbNAjq2HbA67qac=";
+
+    #[tokio::test]
+    async fn a_namespace_does_not_wait_for_the_passwords_of_another() {
+        let (mut auth, [busy, other]) = (BasicAuth::default(), <[Passwords; 2]>::default());
+        auth.add_users(USERS).unwrap();
+        let value = format!("Basic {}", BASE64_STANDARD.encode("users:open sesame"));
+        let headers = HeaderMap::from_iter([(AUTHORIZATION, value.try_into().unwrap())]);
+        let held = HASHING.acquire("a").await.unwrap();
+        let mut waiting = std::pin::pin!(check(&auth, "a", &busy, &headers));
+        assert!(futures::poll!(&mut waiting).is_pending());
+        assert!(check(&auth, "b", &other, &headers).await.is_ok());
+        assert!(futures::poll!(&mut waiting).is_pending());
+        drop(held);
+        assert!(waiting.await.is_ok());
+    }
 
     #[test]
     fn the_hashes_of_htpasswd_are_verified() {

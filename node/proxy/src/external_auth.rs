@@ -1,23 +1,16 @@
 //! Asks another server about a request, as nginx's `auth_request` does in ingress-nginx.
 
-use std::collections::HashMap;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use futures::FutureExt as _;
-use futures::future::{BoxFuture, Shared};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
 use skep_httproute::BackendTls;
 use skep_ingress_annotations::ExternalAuth;
-use tokio::sync::Semaphore;
 
 use crate::download::Download;
 use crate::endpoints::Candidates;
 use crate::forward::{Local, Routed};
-use crate::state::lock;
 use crate::upload::Upload;
 use crate::upstream::{Dial, Head, Tls};
 use crate::{headers, tls};
@@ -27,62 +20,9 @@ use crate::{headers, tls};
 const AUTH_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for reading the body of its response, so that the connection can be used again.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
-const NAME_TTL: Duration = Duration::from_secs(30);
-const FAILED_NAME_TTL: Duration = Duration::from_secs(2);
-
-/// Each lookup blocks a thread.
-static LOOKUPS: Semaphore = Semaphore::const_new(64);
 
 /// Marks a request to a server, which may be this proxy.
 const SENT_FROM: (&str, &str) = ("x-sent-from", "skep-ingress");
-
-/// The addresses of the servers that are not Services. All names come from Ingresses.
-pub(crate) struct Names {
-    /// The node's addresses.
-    own: Vec<IpAddr>,
-    /// A lookup outlives the requests that wait for it, so a name never has two.
-    known: Mutex<HashMap<String, (Instant, Shared<BoxFuture<'static, Vec<IpAddr>>>)>>,
-}
-
-impl Names {
-    pub(crate) fn new(own: Vec<IpAddr>) -> Self {
-        Self { own, known: Mutex::default() }
-    }
-
-    async fn resolve(&self, name: &str, port: u16) -> Candidates {
-        let start = || (Instant::now(), look_up(name.trim_matches(['[', ']']).to_owned()).boxed().shared());
-        let found = lock(&self.known).entry(name.to_owned()).or_insert_with(start).1.clone();
-        // Without a load balancer, Ingresses are served at the web ports of the nodes.
-        let is_allowed = |ip: &IpAddr| is_remote(ip) && (matches!(port, 80 | 443) || !self.own.contains(ip));
-        found.await.into_iter().filter(is_allowed).map(|ip| SocketAddr::new(ip, port)).collect()
-    }
-
-    pub(crate) fn sweep(&self) {
-        lock(&self.known).retain(|_, (since, found)| {
-            let found = found.clone().now_or_never();
-            found.is_none_or(|found| since.elapsed() < if found.is_empty() { FAILED_NAME_TTL } else { NAME_TTL })
-        });
-    }
-}
-
-fn look_up(name: String) -> impl Future<Output = Vec<IpAddr>> {
-    let task = tokio::spawn(async move {
-        let _permit = LOOKUPS.acquire().await;
-        let found = tokio::net::lookup_host((name, 0)).await;
-        found.into_iter().flatten().map(|address| address.ip().to_canonical()).collect()
-    });
-    task.map(Result::unwrap_or_default)
-}
-
-/// A tenant must not reach the node's local servers or a cloud's metadata, as with an
-/// EndpointSlice.
-fn is_remote(address: &IpAddr) -> bool {
-    let is_link_local = match address {
-        IpAddr::V4(address) => address.is_link_local(),
-        IpAddr::V6(address) => address.is_unicast_link_local(),
-    };
-    !is_link_local && !address.is_loopback() && !address.is_unspecified() && !address.is_multicast()
-}
 
 /// Removes the headers that only the server may set. CGI does not tell `_` from `-`.
 pub(crate) fn remove_claims(auth: &ExternalAuth, headers: &mut HeaderMap) {
@@ -127,7 +67,7 @@ async fn ask(auth: &ExternalAuth, routed: &Routed<'_>, request: &Parts) -> Optio
         }
         None => {
             let tls = if auth.tls { Some(public_tls(host)?) } else { None };
-            (Dial { tls, ..Dial::default() }, routed.proxy.names.resolve(host, auth.port).await)
+            (Dial { tls, ..Dial::default() }, routed.proxy.names.resolve(route.part.namespace(), host, auth.port).await)
         }
     };
     let mut headers = request.headers.clone();

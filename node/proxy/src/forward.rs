@@ -13,6 +13,7 @@ use http::{Method, Request, Response, StatusCode, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
+use skep_fair::PoolLimits;
 use skep_httproute::{CanaryChoice, Compiled, Matched, Origin, Target, cookie};
 use skep_ingress_annotations::Variables;
 
@@ -25,10 +26,12 @@ use crate::upload::Upload;
 use crate::upstream::{Dial, Head, Pool};
 use crate::{access, headers};
 
-/// Mirrored requests in progress in an ingress proxy, and a quarter of that for one route. Further
-/// ones are not mirrored.
+/// Mirrored requests in progress in an ingress proxy, and a quarter of that for one namespace. As
+/// many again can wait. Further ones are not mirrored.
 #[doc(alias = "limit")]
 const MIRRORS_MAX: usize = 1_024;
+pub(crate) const MIRRORS: PoolLimits =
+    PoolLimits { permits: MIRRORS_MAX, tenant_permits: MIRRORS_MAX / 4, tenant_waiters: MIRRORS_MAX / 4 };
 /// The timeout of a mirrored request. Then it is canceled.
 #[doc(alias = "limit")]
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(30);
@@ -117,17 +120,16 @@ async fn route(
     }
     headers::clean(&mut head.headers);
     let sender = headers::describe_sender(&mut head.headers, connection);
-    let (proxy, server_name) = (connection.port.proxy, connection.server_name.as_deref());
+    let proxy = connection.port.proxy;
     let (matched, gateway) = {
-        let table = proxy.table();
-        let (open, matched) = table.route(&connection.port.socket, server_name, &host, head)?;
+        let (open, matched) = proxy.tables.route(connection, &host, head).await?;
         // The listener has got a validation, or another CA, since the handshake.
         let required = open.validation().map(|index| open.compiled.state.tls.frontend(Some(index))?.fingerprint());
         let passed = connection.client_certificate.as_ref().map(|it| &it.validation);
         if required.is_some_and(|required| required.is_none() || required != passed) {
             return Err(StatusCode::MISDIRECTED_REQUEST.into());
         }
-        (matched, Arc::clone(&open.compiled))
+        (matched, open.compiled)
     };
     exchange.client = sender.address;
     exchange.set_route(&matched.compiled().state.route);
@@ -259,13 +261,17 @@ impl Routed<'_> {
     /// Sends a copy in the background, unless too many are in progress.
     fn mirror(&self, target: &Target, head: &Head, upload: &Upload) {
         let (proxy, pool, route) = (self.proxy, self.pool, self.matched.compiled());
-        let Some(room) = route.state.route.mirrors.take(MIRRORS_MAX / 4).zip(proxy.mirrors.take(MIRRORS_MAX)) else {
+        let Some(room) = route.state.route.mirrors.take(MIRRORS_MAX / 4) else {
             return skep_https::count_refusal("ingress mirrors", "full");
         };
         let Some(dial) = Dial::of(target, route, &self.gateway.state) else { return };
         let (head, upload, endpoints) = (head.clone(), upload.mirror(), proxy.endpoints.get(target).next(None));
+        let namespace = route.part.namespace().to_owned();
         tokio::spawn(tokio::time::timeout(MIRROR_TIMEOUT, async move {
             let _room = room;
+            let Ok(_permit) = proxy.mirrors.acquire(&namespace).await else {
+                return skep_https::count_refusal("ingress mirrors", "full");
+            };
             if let Ok((response, lease)) = pool.send(&head, upload, &endpoints, &dial).await {
                 Download::stream(response.into_body(), lease, None).discard().await;
             }

@@ -9,11 +9,13 @@
 //! * a request keeps the rule that it matched, and no change closes a connection that is in use;
 //! * no two requests use a backend connection at the same time, so none can stall another;
 //! * a request is sent again only if no backend has processed it, or if it is idempotent;
+//! * no request waits for a change of the table, or behind the queued work of another namespace;
 //! * the daemon trusts nothing that the process writes.
 //!
 //! Tasks: each worker thread has one for each listening socket, and for each of its connections,
 //! HTTP/2 streams and mirrored requests. The main thread answers successors and expires idle state.
-//! One thread follows the daemon, and another writes the access log.
+//! One thread follows the daemon, and another writes the access log. Blocking threads hash
+//! passwords, resolve names and match expensive rules.
 
 #![forbid(unsafe_code)]
 
@@ -32,11 +34,13 @@ mod handover;
 mod headers;
 mod joined;
 mod limiter;
+mod names;
 mod process;
 mod protocol;
 mod server;
 mod sockets;
 mod state;
+mod tables;
 mod tls;
 mod upload;
 mod upstream;
@@ -46,5 +50,7 @@ mod worker;
 pub use confine::USER;
 pub use handover::stop;
 pub use process::{Process, is_server};
-pub use protocol::{DURATION_BOUNDS_MS, Input, Options, Ports, REFUSALS, RouteStats, Stats, Synced};
+pub use protocol::{
+    ClusterAddress, DURATION_BOUNDS_MS, Input, Options, Ports, REFUSALS, RouteStats, SetAside, Stats, Synced,
+};
 pub use server::server_main;

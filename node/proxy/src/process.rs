@@ -15,7 +15,7 @@ use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tracing::level_filters::LevelFilter;
 
-use crate::protocol::{Input, Message, Options, Stats, Synced};
+use crate::protocol::{Input, Message, Options, SetAside, Stats, Synced};
 
 /// The name under which the binary acts as the proxy.
 pub(crate) const NAME: &str = "skep-proxy";
@@ -81,6 +81,15 @@ impl Process {
         self.send(&Message::Change(change)).await
     }
 
+    /// Waits until all changes are in effect, without touching the sockets. Returns why the last
+    /// part since the previous call is not served, if it is not.
+    ///
+    /// # Errors
+    /// The proxy has exited, or hangs.
+    pub async fn flush(&mut self) -> io::Result<Option<SetAside>> {
+        self.call(&Message::Flush).await
+    }
+
     /// Waits until all changes are in effect, and opens and closes sockets as they say. The first
     /// call takes over from the running proxy. New sockets get the ports of the `former` report if
     /// these are free, because Services still lead there.
@@ -91,7 +100,7 @@ impl Process {
         self.call(&Message::Sync(former)).await
     }
 
-    /// Reads the counters.
+    /// Reads the counters, once each worker has shown that it runs.
     ///
     /// # Errors
     /// The proxy has exited, or hangs.

@@ -12,7 +12,7 @@ use skep_httproute::{Part, Report};
 pub const DURATION_BOUNDS_MS: [u64; 12] = [1, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000];
 
 /// The labels `limit` and `reason` of the counters in [`Stats`].
-pub const REFUSALS: [(&str, &str); 9] = [
+pub const REFUSALS: [(&str, &str); 13] = [
     ("ingress_connections", "evicted"),
     ("ingress_connections", "full"),
     ("ingress_requests", "account"),
@@ -21,6 +21,10 @@ pub const REFUSALS: [(&str, &str); 9] = [
     ("ingress_requests", "client"),
     ("ingress_mirrors", "full"),
     ("ingress_passwords", "full"),
+    ("ingress_matching", "full"),
+    ("ingress_matching", "steps"),
+    ("ingress_lookups", "full"),
+    ("ingress_lookups", "internal"),
     ("ingress_access_log", "full"),
 ];
 
@@ -45,12 +49,36 @@ pub enum Input {
     Part(String, Option<Box<Part>>),
     /// Sets the endpoints of a Service, by `namespace/name`.
     Endpoints(String, Ports),
+    /// Adds an address of the cluster, or with `false` removes it.
+    Address(ClusterAddress, bool),
+}
+
+/// A destination inside the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum ClusterAddress {
+    /// A pod CIDR, or an address of a node or a Service. It has no host bits.
+    Range(ipnet::IpNet),
+    /// A node port, at any address: a node may have more of them than its Node lists.
+    NodePort(u16),
+    /// A port of the Ingresses, which are public.
+    Ingress(SocketAddr),
+}
+
+/// Why the proxy does not serve a part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SetAside {
+    /// Its regular expressions exceed their budget.
+    OverBudget,
+    /// Compiling it panicked, or ended the process. A former version may still be served.
+    Failed,
 }
 
 /// Each line after the options.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Message {
     Change(Input),
+    /// Gets an optional [`SetAside`].
+    Flush,
     /// Gets [`Synced`].
     Sync(Report),
     /// Gets [`Stats`].
@@ -64,8 +92,6 @@ pub struct Synced {
     pub report: Report,
     /// Whether all listeners have their sockets.
     pub is_complete: bool,
-    /// The parts whose compilation panicked since the last response. They are not served.
-    pub panicked: Vec<String>,
 }
 
 /// Counters since the proxy's start.

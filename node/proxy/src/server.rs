@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::handover::{self, Predecessors};
 use crate::process::{LOG_FILTER, NAME};
-use crate::protocol::{Input, Message, Options, REFUSALS, Stats, Synced};
+use crate::protocol::{Input, Message, Options, REFUSALS, SetAside, Stats, Synced};
 use crate::sockets::Sockets;
 use crate::state::{Count, Proxy, Route, State, lock};
 use crate::{confine, tls};
@@ -33,7 +33,8 @@ struct Server {
     predecessors: Option<Predecessors>,
     /// The requests in progress of each namespace that has a part.
     namespaces: HashMap<String, Weak<Count>>,
-    panicked: Vec<String>,
+    /// The response to the next [`Message::Flush`].
+    set_aside: Option<SetAside>,
 }
 
 /// Runs the proxy until it has been replaced or stopped, and returns its exit code.
@@ -60,14 +61,14 @@ fn run() -> io::Result<()> {
     // All that needs privileges, or the host's files.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (predecessors, successors) = handover::register(&dir)?;
-    let proxy: &'static Proxy = Box::leak(Box::new(Proxy::new(addresses.clone())?));
+    let proxy: &'static Proxy = Box::leak(Box::new(Proxy::new()?));
     tls::load_system_roots();
     confine::confine(&dir.join("root"))?;
 
     let (sockets, done) = (Arc::new(Mutex::new(Sockets::new(proxy, addresses))), CancellationToken::new());
-    let (namespaces, panicked) = Default::default();
+    let (namespaces, set_aside) = Default::default();
     let server =
-        Server { proxy, sockets: Arc::clone(&sockets), predecessors: Some(predecessors), namespaces, panicked };
+        Server { proxy, sockets: Arc::clone(&sockets), predecessors: Some(predecessors), namespaces, set_aside };
     let orphaned = done.clone();
     runtime.spawn_blocking(move || server.follow(&orphaned));
     runtime.spawn(async {
@@ -114,9 +115,11 @@ impl Server {
         let lines = io::stdin().lock().lines().map_while(Result::ok);
         for message in lines.map_while(|line| serde_json::from_str(&line).ok()) {
             match message {
-                Message::Change(Input::Part(name, Some(part))) => self.insert(name, *part),
+                Message::Change(Input::Part(name, Some(part))) => self.set_aside = self.insert(name, *part),
                 Message::Change(Input::Part(name, None)) => self.remove(&name),
                 Message::Change(Input::Endpoints(service, ports)) => self.proxy.endpoints.set(service, ports),
+                Message::Change(Input::Address(address, is_used)) => self.proxy.names.set(address, is_used),
+                Message::Flush => respond(&self.set_aside.take()),
                 Message::Sync(former) => respond(&self.sync(&former)),
                 Message::Stats => respond(&self.stats()),
             }
@@ -126,7 +129,7 @@ impl Server {
         }
     }
 
-    fn insert(&mut self, name: String, part: Part) {
+    fn insert(&mut self, name: String, part: Part) -> Option<SetAside> {
         let held = lock(&self.proxy.routes).get(&name).cloned();
         let route = held.unwrap_or_else(|| {
             let slot = self.namespaces.entry(part.namespace().to_owned()).or_default();
@@ -138,20 +141,17 @@ impl Server {
             let state = State::new(&part, Arc::clone(&route));
             Compiled::new(part, state)
         };
-        let Ok(compiled) = skep_supervisor::catch(compile) else {
-            self.remove(&name);
-            return self.panicked.push(name);
-        };
-        for problem in &compiled.problems {
-            tracing::warn!(secret = name, problem, "ignoring a part of the routes");
+        let Ok(compiled) = skep_supervisor::catch(compile).map(Arc::new) else { return Some(SetAside::Failed) };
+        if let Some(problem) = compiled.problems.first() {
+            tracing::warn!(secret = name, problem, count = compiled.problems.len(), "ignoring a part of the routes");
         }
-        // The former part is dropped after the lock.
-        let _former = skep_supervisor::fail_stop("ingress routes", || self.proxy.table_mut().insert(&name, compiled));
+        self.proxy.tables.change(|table| table.insert(&name, Arc::clone(&compiled)));
         lock(&self.proxy.routes).insert(name, route);
+        compiled.is_over_budget.then_some(SetAside::OverBudget)
     }
 
     fn remove(&mut self, name: &str) {
-        let _former = skep_supervisor::fail_stop("ingress routes", || self.proxy.table_mut().remove(name));
+        self.proxy.tables.change(|table| drop(table.remove(name)));
         lock(&self.proxy.routes).remove(name);
     }
 
@@ -161,10 +161,13 @@ impl Server {
         let mut sockets = lock(&self.sockets);
         let is_complete = sockets.ensure(inherited, former);
         predecessors.drain();
-        Synced { report: sockets.report(), is_complete, panicked: std::mem::take(&mut self.panicked) }
+        Synced { report: sockets.report(), is_complete }
     }
 
     fn stats(&mut self) -> Stats {
+        // A worker that hangs keeps the daemon waiting, which then acknowledges no changes.
+        let probes = self.proxy.workers.iter().map(|worker| worker.runtime.spawn(async {}));
+        tokio::runtime::Handle::current().block_on(futures::future::join_all(probes));
         self.namespaces.retain(|_, count| count.strong_count() > 0);
         let text = Registry::global().encode();
         let refusals = REFUSALS.map(|(limit, reason)| {

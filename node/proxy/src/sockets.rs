@@ -77,7 +77,7 @@ impl Sockets {
             let tcp = TcpListener::from(fd);
             Some(((socket, tcp.local_addr().ok()?.ip()), tcp))
         });
-        let (mut adopted, wanted) = (adopted.collect::<BTreeMap<_, _>>(), self.proxy.table().sockets());
+        let (mut adopted, wanted) = (adopted.collect::<BTreeMap<_, _>>(), self.proxy.tables.read().sockets());
         self.open.retain(|(socket, _), _| wanted.contains(socket));
         let mut taken: HashSet<SocketAddr> = former.values().flatten().copied().collect();
         for (socket, &ip) in wanted.iter().flat_map(|socket| self.addresses.iter().map(move |ip| (socket, ip))) {

@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use skep_httproute::{Part, Table};
+use skep_fair::FairPool;
+use skep_httproute::Part;
 use skep_https::{Account, Connections, Permit, Quota, Refusal, within_file_limit};
 use skep_ingress_annotations::Edge;
 use tokio_util::sync::CancellationToken;
@@ -14,8 +15,10 @@ use crate::access_log::AccessLog;
 use crate::basic_auth::Passwords;
 use crate::endpoints::Endpoints;
 use crate::exchange::Counters;
-use crate::external_auth::Names;
+use crate::forward::MIRRORS;
 use crate::limiter::Limiter;
+use crate::names::Names;
+use crate::tables::Tables;
 use crate::tls::Configs;
 use crate::worker::{self, Worker};
 
@@ -31,7 +34,7 @@ const REQUESTS_MAX: usize = 40_000;
 
 /// State shared by all connections.
 pub(crate) struct Proxy {
-    table: RwLock<Table<State>>,
+    pub(crate) tables: Tables,
     /// One for each part in the table.
     pub(crate) routes: Mutex<HashMap<String, Arc<Route>>>,
     /// Counts the requests that match no rule.
@@ -42,7 +45,7 @@ pub(crate) struct Proxy {
     pub(crate) connections: Connections,
     /// Has a token for each client connection and listening socket.
     pub(crate) open: TaskTracker,
-    pub(crate) mirrors: Arc<Count>,
+    pub(crate) mirrors: FairPool,
     pub(crate) access_log: AccessLog,
     requests: Quota,
     requests_max: usize,
@@ -94,31 +97,24 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Proxy {
-    pub(crate) fn new(addresses: Vec<std::net::IpAddr>) -> std::io::Result<Self> {
+    pub(crate) fn new() -> std::io::Result<Self> {
         let (connections_max, requests_max) =
             (within_file_limit(CONNECTIONS_MAX, 4), within_file_limit(REQUESTS_MAX, 4));
+        let workers = worker::start_all(requests_max)?;
         Ok(Self {
-            table: RwLock::default(),
+            tables: Tables::new(workers.len()),
             routes: Mutex::default(),
             unmatched: Arc::default(),
             endpoints: Endpoints::default(),
-            workers: worker::start_all(requests_max)?,
-            names: Names::new(addresses),
+            workers,
+            names: Names::new(),
             connections: Connections::public("ingress connections", connections_max, &CancellationToken::new()),
             open: TaskTracker::new(),
-            mirrors: Arc::default(),
+            mirrors: FairPool::new(MIRRORS),
             access_log: AccessLog::default(),
             requests: Quota::public("ingress requests", requests_max),
             requests_max,
         })
-    }
-
-    pub(crate) fn table(&self) -> RwLockReadGuard<'_, Table<State>> {
-        self.table.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn table_mut(&self) -> RwLockWriteGuard<'_, Table<State>> {
-        self.table.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// So that neither a client nor a backend that hangs takes the room of all others.

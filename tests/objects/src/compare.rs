@@ -119,5 +119,6 @@ fn globs(patterns: &[impl AsRef<str>]) -> Result<RegexSet> {
         let escaped = regex::escape(glob).replace(r"\*", ".*");
         format!("^{}$", escaped.replace(r"\(", "(?:").replace(r"\|", "|").replace(r"\)", ")"))
     };
+    #[expect(clippy::disallowed_methods, reason = "the patterns are in the repository")]
     Ok(RegexSet::new(patterns.iter().map(|pattern| regex(pattern.as_ref())))?)
 }

@@ -1,8 +1,9 @@
 //! Keeps the expensive work of an account off the async workers.
 //!
-//! The unit is one poll of a future or a stream. Polls of large requests, and all polls of an
-//! account that is over its budget, run on threads with a low priority. An account gets half of
-//! these threads, and holds none while it waits for a webhook, the store or its client.
+//! The unit is one poll of a future or a stream. Polls of large or unpredictable requests, and all
+//! polls of an account that is over its budget, run on threads with a low priority. The account
+//! that has used them least goes first. It gets at most half of them, and holds none while it waits
+//! for a webhook, the store or its client.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
+use skep_fair::{FairPool, PoolLimits};
 use skep_https::Refusal;
 use thread_priority::{ThreadPriority, ThreadPriorityValue, set_current_thread_priority};
 use tokio::runtime::{Builder, Runtime};
@@ -56,6 +58,9 @@ static BACKGROUND: LazyLock<Option<Runtime>> = LazyLock::new(|| {
 pub(crate) enum Size {
     /// Runs on the async workers while its account is within its budget.
     Small,
+    /// Small, but evaluates CEL or regular expressions. Never runs on the async workers, because
+    /// the budget notices a long poll only after it has blocked one.
+    Unpredictable,
     /// Never runs on the async workers.
     Large,
 }
@@ -66,17 +71,22 @@ pub(super) struct Usage {
     /// When the budget has paid for all work so far, in nanoseconds since `created`.
     paid_at_ns: AtomicU64,
     turns: Arc<Semaphore>,
-    threads: Arc<Semaphore>,
+    /// The account's name in `threads`, which all accounts share.
+    tenant: String,
+    threads: FairPool,
 }
 
-impl Default for Usage {
-    fn default() -> Self {
-        let [turns, threads] = [USER_REQUESTS_MAX, *THREADS / 2].map(Semaphore::new).map(Arc::new);
-        Self { created: Instant::now(), paid_at_ns: AtomicU64::new(0), turns, threads }
-    }
+/// The limits on requests and watches bound the waiters.
+pub(super) fn threads() -> FairPool {
+    FairPool::new(PoolLimits { permits: *THREADS, tenant_permits: *THREADS / 2, tenant_waiters: usize::MAX })
 }
 
 impl Usage {
+    pub(super) fn new(tenant: String, threads: FairPool) -> Self {
+        let turns = Arc::new(Semaphore::new(USER_REQUESTS_MAX));
+        Self { created: Instant::now(), paid_at_ns: AtomicU64::new(0), turns, tenant, threads }
+    }
+
     fn now_ns(&self) -> u64 {
         u64::try_from(self.created.elapsed().as_nanos()).unwrap_or_default()
     }
@@ -102,8 +112,8 @@ impl Meter {
     pub(crate) async fn turn(&self) -> Result<OwnedSemaphorePermit, Refusal> {
         let weight = match self.size {
             Size::Large => LARGE_WEIGHT,
-            Size::Small if self.usage.is_over_budget() => OVER_BUDGET_WEIGHT,
-            Size::Small => 1,
+            _ if self.usage.is_over_budget() => OVER_BUDGET_WEIGHT,
+            _ => 1,
         };
         let turn = tokio::time::timeout(TURN_TIMEOUT, Arc::clone(&self.usage.turns).acquire_many_owned(weight)).await;
         let refusal = || Refusal::new("concurrent requests", "account", &self.account, USER_REQUESTS_MAX);
@@ -163,7 +173,7 @@ where
                     return polled;
                 }
             }
-            let is_expensive = *size == Size::Large || usage.is_over_budget();
+            let is_expensive = *size != Size::Small || usage.is_over_budget();
             let Some(runtime) = is_expensive.then(|| BACKGROUND.as_ref()).flatten() else {
                 return here.as_mut().map_or(Poll::Ready(None), |stream| usage.charge(|| stream.poll_next_unpin(cx)));
             };
@@ -182,7 +192,7 @@ where
     // A task of its own takes the permit. This future may not be polled when its turn comes: if it
     // is nested in another metered one, that one needs the same permit first.
     let polled = AbortOnDropHandle::new(runtime.spawn(async move {
-        let thread = Arc::clone(&usage.threads).acquire_owned().await;
+        let thread = usage.threads.acquire(&usage.tenant).await;
         let polled = tokio::task::spawn_blocking(move || {
             // Held here, so that a client cannot get further threads by resetting its requests.
             let _thread = thread;
@@ -239,6 +249,7 @@ mod tests {
             (is_background(), nice())
         });
         assert_eq!(seen.await, (true, nice().max(10)));
+        assert!(meter(&limits, "d", Size::Unpredictable).run(async { is_background() }).await);
 
         let small = meter(&limits, "b", Size::Small);
         assert!(!small.run(async { is_background() }).await);
@@ -285,7 +296,8 @@ mod tests {
     /// A page of the dashboard is metered, and so are its requests to the API.
     #[tokio::test]
     async fn metered_work_can_be_nested_with_one_thread() {
-        let usage = Arc::new(Usage { threads: Arc::new(Semaphore::new(1)), ..Usage::default() });
+        let threads = FairPool::new(PoolLimits { permits: 1, tenant_permits: 1, tenant_waiters: usize::MAX });
+        let usage = Arc::new(Usage::new(String::new(), threads));
         let inner = futures::stream::iter([1, 2]);
         let inner = Metered { usage: Arc::clone(&usage), size: Size::Large, here: Some(inner), away: None };
         let outer = Metered { usage, size: Size::Large, here: Some(inner), away: None };

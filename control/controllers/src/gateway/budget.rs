@@ -3,26 +3,45 @@
 use std::collections::HashMap;
 
 use serde::Serialize;
-use skep_httproute::{Certificate, Socket};
+use skep_httproute::{Certificate, Part, Socket, compile_budget};
 
 use super::caches::Caches;
 use super::condition::Problem;
 use crate::objects::ObjectKey;
 
-/// The translated rules, hosts and certificates of one Ingress, Gateway or route. Entries
-/// beyond the limit are not served, and an Event or a condition names the first one.
+/// The translated rules, hosts and certificates of one Ingress, Gateway or route. Beyond the limit,
+/// the paths of an Ingress or a route get 500, and further listeners of a Gateway are not served.
+/// An Event or a condition names the first entry that does not fit.
 #[doc(alias = "limit")]
 pub(super) const ROUTES_BYTES_MAX: usize = 896 << 10;
 
-/// The regular expressions of one Ingress or route. Rules with further ones are not served.
+/// The regular expressions of one Ingress or route. With more, its paths get 500.
 #[doc(alias = "limit")]
 const REGEXES_MAX: usize = 500;
 
 /// The bytes that an object's part has used. After the first item that does not fit, all fail.
-#[derive(Default)]
 pub(super) struct Budget {
     used: usize,
     regexes: usize,
+    /// For compiling its regular expressions.
+    pub(super) steps: skep_regex::Budget,
+}
+
+impl Default for Budget {
+    fn default() -> Self {
+        Self { used: 0, regexes: 0, steps: compile_budget() }
+    }
+}
+
+/// Closes the part of an object that exceeds a limit, and shrinks it until it fits.
+pub(super) fn close(part: &mut Part) {
+    part.close();
+    let smaller: [fn(&mut Part); 3] = [|it| it.certificates.clear(), Part::close_hosts, |it| it.owned_hosts.clear()];
+    for shrink in smaller {
+        if Budget::default().spend(part).is_err() {
+            shrink(part);
+        }
+    }
 }
 
 impl Budget {
@@ -51,6 +70,10 @@ impl Budget {
     }
 
     pub(super) fn check(&self) -> Result<(), Problem> {
+        if self.steps.is_exhausted() {
+            let message = "regular expressions are too expensive to compile; use fewer repetitions and Unicode classes";
+            return Err(Problem::new("LimitExceeded", message));
+        }
         if self.is_spent() {
             let message = format!("rules, hosts and certificates exceed {ROUTES_BYTES_MAX} bytes; split this object");
             return Err(Problem::new("LimitExceeded", message));

@@ -120,10 +120,12 @@ impl Caches {
         self.own_class(&gateway.spec.gateway_class_name).map(|_| gateway)
     }
 
-    /// Resolves a reference of a Gateway or a route. Crossing namespaces needs a ReferenceGrant.
+    /// Resolves a reference of a Gateway, a route or an Ingress. Crossing namespaces needs a
+    /// ReferenceGrant.
     pub(super) fn permitted(&self, kind: &str, namespace: &str, reference: &Reference) -> Result<ObjectKey, Problem> {
         let key = reference.key(namespace);
-        let is_source = |from: &Reference| from.is(GROUP, kind) && from.namespace.as_deref() == Some(namespace);
+        let group = if kind == "Ingress" { "networking.k8s.io" } else { GROUP };
+        let is_source = |from: &Reference| from.is(group, kind) && from.namespace.as_deref() == Some(namespace);
         let is_target =
             |to: &Reference| to.is(&reference.group, &reference.kind) && (to.name.is_empty() || to.name == key.name);
         let grants =

@@ -95,9 +95,9 @@ impl Owners<'_> {
             Key::Ingress(key) => Some(key),
             _ => None,
         });
-        let mut ingresses =
-            keys.collect::<BTreeSet<ObjectKey>>().into_iter().filter_map(|key| self.caches.ingresses.get(&key));
-        ingresses.find(|ingress| self.is_ours(ingress) && claimed(ingress).contains(host))
+        let keys: BTreeSet<ObjectKey> = keys.collect();
+        let claimants = self.claimants(host).map(|ingress| (ObjectKey::of(&*ingress), ingress));
+        claimants.filter(|(key, _)| keys.contains(key)).min_by(|a, b| a.0.cmp(&b.0)).map(|(_, ingress)| ingress)
     }
 
     fn claimants(&self, host: &str) -> impl Iterator<Item = Arc<Ingress>> + use<'_> {

@@ -1,6 +1,6 @@
 //! Ingresses. They share two listeners and one address.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -14,8 +14,9 @@ use skep_informer::reference;
 use skep_ingress_annotations::{Annotations, AuthSecret, BasicAuth, Edge, Policy, Verdict};
 
 use super::GATEWAY_CONTROLLER;
+use super::api::Reference;
 use super::backend::Backends;
-use super::budget::Certificates;
+use super::budget::{self, Certificates};
 use super::caches::{Caches, ON_DEMAND, rank};
 use super::condition::Problem;
 use super::exposure::{self, Exposure};
@@ -76,6 +77,7 @@ pub(super) fn uses(ingress: &Ingress) -> Vec<String> {
     }
     let server = policy.external_auth.as_ref().and_then(|auth| auth.service());
     keys.extend(server.map(|(name, namespace)| format!("Service/{namespace}/{name}")));
+    keys.extend(server.map(|(_, namespace)| format!("ReferenceGrant/{namespace}")));
     let Some(spec) = &ingress.spec else { return keys };
     for secret in spec.tls.iter().flatten().filter_map(|tls| tls.secret_name.as_ref()) {
         keys.extend([format!("TLS/{class}"), format!("Secret/{namespace}/{secret}")]);
@@ -152,20 +154,15 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey) -> Vec<Write> {
     };
     let mut part = Part { rank: rank(&ingress.metadata), ..Part::default() };
     let exceeded = ingress.spec.as_ref().and_then(|spec| translator.translate(spec, &mut part).err());
-    (part.certificates, part.backend_tls) = (translator.certificates.into_used(), translator.backends.tls);
     part.is_restricted = translator.annotations.restricts();
-    if part.is_restricted && exceeded.is_some() {
-        part.routes = vec![route(
-            hosts::claimed(&ingress)
-                .into_iter()
-                .filter(|it| translator.owners.check(it).is_ok())
-                .map(str::to_owned)
-                .collect(),
-            Vec::new(),
-        )];
-        part.certificates.clear();
-        part.close();
+    let unserved = ingress.spec.as_ref().filter(|_| exceeded.is_some()).map(|spec| translator.unserved(spec));
+    (part.certificates, part.backend_tls) = (translator.certificates.into_used(), translator.backends.tls);
+    if let Some(routes) = unserved {
+        (part.routes, part.policy.canary) = (routes, translator.annotations.policy.canary.clone());
+        budget::close(&mut part);
+        translator.is_refused = true;
     }
+    let exceeded = exceeded.map(|it| Problem::new(it.reason, format!("{}; this Ingress is not served", it.message)));
     let mut writes = plan_part(caches, &key, Some(&part));
     let unassigned = exposure::refusal(caches, &Key::Ingresses).map(|why| Problem::new("AddressNotAssigned", why));
     let ignored = translator.annotations.findings.iter().filter(|finding| finding.verdict == Verdict::Ignored);
@@ -205,9 +202,13 @@ impl Translator<'_> {
         let hosts = Vec::from_iter(hosts);
         self.backends.budget.spend(&part.owned_hosts)?;
         self.policy(&hosts, part);
+        let mut by_wildcard = HashMap::<_, Vec<_>>::new();
+        for (wildcard, host) in hosts.iter().filter_map(|host| Some((hosts::wildcard(host)?, host))) {
+            by_wildcard.entry(wildcard).or_default().push(host);
+        }
         // First, so that no route is served without its certificate.
         for (index, tls) in spec.tls.iter().flatten().enumerate() {
-            self.tls(tls, &hosts).map_err(|problem| problem.at(format!("spec.tls[{index}]")))?;
+            self.tls(tls, &hosts, &by_wildcard).map_err(|problem| problem.at(format!("spec.tls[{index}]")))?;
         }
         for (index, rule) in rules.iter().enumerate() {
             let host = rule.host.clone().unwrap_or_default();
@@ -228,6 +229,25 @@ impl Translator<'_> {
         Ok(())
     }
 
+    /// The routes of an Ingress that exceeds a limit: its paths, unchecked and without backends.
+    fn unserved(&self, spec: &IngressSpec) -> Vec<Route> {
+        let (use_regex, restricts) = (self.annotations.use_regex, self.annotations.restricts());
+        let of_path = |path: &HTTPIngressPath| {
+            let text = path.path.as_deref().unwrap_or_default();
+            let one = Match::of_ingress_unchecked(text, &path.path_type, use_regex, restricts);
+            Rule { matches: vec![one], ..Rule::default() }
+        };
+        let (rules, hostless) = (spec.rules.as_deref().unwrap_or_default(), [Default::default()]);
+        let mut routes = Vec::new();
+        for rule in if rules.is_empty() { &hostless[..] } else { rules } {
+            let host = rule.host.clone().unwrap_or_default();
+            let paths = rule.http.iter().flat_map(|http| &http.paths).map(of_path);
+            let all = paths.chain(spec.default_backend.iter().map(|_| Rule::default()));
+            routes.extend(self.owners.check(&host).is_ok().then(|| route(vec![host], all.collect())));
+        }
+        routes
+    }
+
     /// Whether the namespace owns a host. Records a problem and returns `None` if it may not use
     /// it.
     fn permit(&mut self, host: &str) -> Option<bool> {
@@ -235,7 +255,12 @@ impl Translator<'_> {
     }
 
     /// Fails only if the budget is exhausted.
-    fn tls(&mut self, tls: &IngressTLS, all_hosts: &[String]) -> Result<(), Problem> {
+    fn tls(
+        &mut self,
+        tls: &IngressTLS,
+        all_hosts: &[String],
+        by_wildcard: &HashMap<String, Vec<&String>>,
+    ) -> Result<(), Problem> {
         let message = "spec.tls: secretName is required, as there is no default certificate";
         let secret = tls.secret_name.as_ref().ok_or_else(|| Problem::new("InvalidCertificateRef", message));
         let secret = secret.map(|name| ObjectKey::new(self.namespace, name));
@@ -245,8 +270,7 @@ impl Translator<'_> {
                     tls.hosts.as_deref().filter(|named| !named.is_empty()).unwrap_or(all_hosts).iter().collect();
                 // Many namespaces may have a certificate for a wildcard. Each host gets its
                 // owner's.
-                let covered =
-                    all_hosts.iter().filter(|host| hosts::wildcard(host).is_some_and(|it| named.contains(&it)));
+                let covered = named.iter().filter_map(|name| by_wildcard.get(*name)).flatten().copied();
                 let mut served: BTreeSet<&String> = covered.collect();
                 served.extend(named.iter().filter(|host| self.owners.check(host).is_ok()));
                 for host in served {
@@ -291,6 +315,15 @@ impl Translator<'_> {
         // A name outside the cluster may look like that of a Service.
         let is_internal = auth.host.as_deref().is_some_and(|host| host.ends_with(".svc") || host.ends_with(".local"));
         if is_internal || self.caches.services.get(&key).is_some() {
+            let (namespace, name) = (Some(key.namespace.clone()), key.name.clone());
+            let service = Reference { kind: "Service".to_owned(), namespace, name, ..Reference::default() };
+            self.caches.permitted("Ingress", self.namespace, &service).map_err(|_| {
+                format!(
+                    "auth-url: Service {key} needs a ReferenceGrant in its namespace, from {{group: networking.k8s.io, \
+                     kind: Ingress, namespace: {}}}",
+                    self.namespace
+                )
+            })?;
             let target = self.backends.resolve(RouteKind::Http, &key, (Some(auth.port.into()), None), auth.tls);
             part.auth_target = Some(target.map_err(|problem| problem.at("auth-url").message)?);
         }
@@ -332,7 +365,7 @@ impl Translator<'_> {
     }
 
     fn rule(&mut self, text: &str, path: &HTTPIngressPath) -> Option<Rule> {
-        match Match::of_ingress(text, &path.path_type, &self.annotations) {
+        match Match::of_ingress(text, &path.path_type, &self.annotations, &mut self.backends.budget.steps) {
             Ok(matched) => Some(self.forward(vec![matched], &path.backend)),
             Err(why) => {
                 self.problems
@@ -340,7 +373,13 @@ impl Translator<'_> {
                 // Another rule must not serve these paths without the restrictions.
                 let start: String =
                     text.chars().take_while(|c| c.is_ascii_alphanumeric() || "/-_".contains(*c)).take(200).collect();
-                let closed = Match::of_ingress(&start, "ImplementationSpecific", &self.annotations).ok();
+                let closed = Match::of_ingress(
+                    &start,
+                    "ImplementationSpecific",
+                    &self.annotations,
+                    &mut self.backends.budget.steps,
+                )
+                .ok();
                 closed
                     .filter(|_| self.annotations.restricts())
                     .map(|closed| Rule { matches: vec![closed], ..Rule::default() })

@@ -12,6 +12,7 @@ use skep_ingress_annotations::Limits;
 use super::GATEWAY_CONTROLLER;
 use super::api::{Reference, Route, RouteFilter, RouteMatch, RouteRule};
 use super::backend::Backends;
+use super::budget;
 use super::caches::{Caches, rank};
 use super::condition::{Conditions, Problem, holds, is_own, items, with_entries};
 use super::key::Key;
@@ -24,6 +25,10 @@ use crate::objects::ObjectKey;
 const PARTIALLY_INVALID: &str = "PartiallyInvalid";
 /// The limit of the CRDs.
 const PARENTS_MAX: usize = 32;
+/// The filters of one rule of a route, or of one of its backends, as JSON. With more, the route's
+/// paths get 500.
+#[doc(alias = "limit")]
+const FILTERS_BYTES_MAX: usize = 64 << 10;
 
 struct Translator<'a> {
     kind: RouteKind,
@@ -99,7 +104,12 @@ pub(super) fn plan(caches: &Caches, kind: RouteKind, object: &ObjectKey, now: Ti
     let mut translator =
         Translator { kind, namespace: &object.namespace, backends: Backends::new(caches), unresolved: Vec::new() };
     let _exceeded = translator.backends.budget.spend(&translated);
-    let [unresolved, dropped] = translator.rules(&route.spec.rules, &mut translated.rules);
+    let problems = translator.rules(&route.spec.rules, &mut translated.rules);
+    let exceeded = problems.as_ref().err().cloned();
+    let [unresolved, dropped] = problems.unwrap_or_else(|_| {
+        translated.rules = route.spec.rules.iter().map(|rule| translator.matches(rule)).collect();
+        [None, None]
+    });
     let limits = Limits::parse(route.metadata.annotations.as_ref().unwrap_or(&Default::default()));
     let invalid = limits.as_ref().err().map(|why| Problem::new("UnsupportedValue", why));
     let unserved = invalid.as_ref().or(dropped.as_ref().filter(|_| translated.rules.is_empty()));
@@ -107,13 +117,19 @@ pub(super) fn plan(caches: &Caches, kind: RouteKind, object: &ObjectKey, now: Ti
         let (routes, backend_tls) = (vec![translated], translator.backends.tls);
         let mut part = Part { rank: rank(&route.metadata), routes, backend_tls, ..Part::default() };
         part.policy.limits = limits.unwrap_or_default();
+        if exceeded.is_some() {
+            budget::close(&mut part);
+        }
         part
     });
+    let unserved = unserved.or(exceeded.as_ref());
     let own = parents.into_iter().map(|(reference, refusal)| {
         parent_status(&route, reference, [refusal.as_ref().or(unserved), unresolved.as_ref(), dropped.as_ref()], now)
     });
     let status = with_entries(&route.status, "parents", own.collect(), PARENTS_MAX);
     let mut writes = plan_part(caches, &key, part.as_ref());
+    let warning = caches.routes.of(kind).regarding(object).zip(exceeded).filter(|_| part.is_some());
+    writes.extend(warning.map(|(route, problem)| Write::Warning(Box::new(route), problem)));
     writes.extend(status.map(|status| Write::RouteStatus(kind, route, status)));
     writes
 }
@@ -148,35 +164,42 @@ fn parent_ref(parent: &Reference) -> Value {
 
 impl Translator<'_> {
     /// Returns the first reference that does not resolve, and why the first rule was dropped.
-    fn rules(&mut self, rules: &[RouteRule], translated: &mut Vec<Rule>) -> [Option<Problem>; 2] {
+    /// Fails if the route exceeds a limit.
+    fn rules(&mut self, rules: &[RouteRule], translated: &mut Vec<Rule>) -> Result<[Option<Problem>; 2], Problem> {
         let [mut unresolved, mut dropped] = [None, None];
         for (index, rule) in rules.iter().enumerate() {
             let field = format!("spec.rules[{index}]");
             let below = |problem: Problem| Problem::new(problem.reason, format!("{field}.{}", problem.message));
             let regexes = rule.matches.iter().map(|it| translate_match(it).regexes()).sum();
-            let rule = self.backends.budget.spend_regexes(regexes).map_err(|it| it.at(&field)).and_then(|()| {
-                let rule = self.rule(rule).map_err(|why| below(Problem::new("UnsupportedValue", why)))?;
-                self.backends.budget.spend(&rule).map(|()| rule).map_err(|it| it.at(&field))
-            });
+            self.backends.budget.spend_regexes(regexes).map_err(|it| it.at(&field))?;
+            let rule = self.rule(rule).map_err(|why| below(Problem::new("UnsupportedValue", why)));
+            self.backends.budget.spend(&rule.as_ref().ok()).map_err(|it| it.at(&field))?;
+            rule.iter().try_for_each(check_filters).map_err(|it| it.at(&field))?;
             unresolved = unresolved.or(self.unresolved.drain(..).next().map(below));
             match rule {
                 Ok(rule) => translated.push(rule),
                 Err(problem) => dropped = dropped.or(Some(problem)),
             }
         }
-        [unresolved, dropped]
+        Ok([unresolved, dropped])
     }
 
-    fn rule(&mut self, rule: &RouteRule) -> Result<Rule, String> {
+    /// The rule without backends and filters.
+    fn matches(&self, rule: &RouteRule) -> Rule {
         let mut translated = Rule { matches: rule.matches.iter().map(translate_match).collect(), ..Rule::default() };
         // A connection has nothing to match.
         if translated.matches.is_empty() && matches!(self.kind, RouteKind::Http | RouteKind::Grpc) {
             translated.matches.push(Match::default());
         }
+        translated
+    }
+
+    fn rule(&mut self, rule: &RouteRule) -> Result<Rule, String> {
+        let mut translated = self.matches(rule);
         if rule.all_filters().any(|it| it.filter.r#type == "ExtensionRef") {
             // The filter may protect the backends, so it is not skipped.
             self.unresolved.push(Problem::new("InvalidKind", "filters: extensionRef is not supported"));
-            return translated.check().map(|()| translated);
+            return translated.check(&mut self.backends.budget.steps).map(|()| translated);
         }
         for (index, backend) in rule.backend_refs.iter().enumerate() {
             let target = self.target(backend, &format!("backendRefs[{index}]"));
@@ -189,7 +212,7 @@ impl Translator<'_> {
             let limit = limit.ok_or_else(|| format!("timeouts: invalid duration {text:?}, expected e.g. 1m30s"))?;
             translated.timeout = translated.timeout.into_iter().chain((!limit.is_zero()).then_some(limit)).min();
         }
-        translated.check()?;
+        translated.check(&mut self.backends.budget.steps)?;
         // They were kept so that errors have the right index.
         let lists = translated.backends.iter_mut().map(|backend| &mut backend.filters).chain([&mut translated.filters]);
         lists.for_each(|filters| filters.retain(|filter| filter.r#type != Filter::MIRROR));
@@ -212,6 +235,15 @@ impl Translator<'_> {
     fn target(&mut self, backend: &Reference, field: &str) -> Option<skep_httproute::Target> {
         self.backends.of_route(self.kind, self.namespace, backend).map_err(|it| self.unresolved.push(it.at(field))).ok()
     }
+}
+
+/// Each request pays for the size of its filters.
+fn check_filters(rule: &Rule) -> Result<(), Problem> {
+    let mut lists = rule.backends.iter().map(|backend| &backend.filters).chain([&rule.filters]);
+    if lists.any(|filters| json!(filters).to_string().len() > FILTERS_BYTES_MAX) {
+        return Err(Problem::new("LimitExceeded", format!("filters must have at most {FILTERS_BYTES_MAX} bytes")));
+    }
+    Ok(())
 }
 
 fn translate_match(wanted: &RouteMatch) -> Match {

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use skep_httproute::{NAMESPACE, PROXY_ANNOTATION, REPORT_ANNOTATION};
 use skep_informer::{Informer, Informers, Recorder};
 use skep_reconcile::{Options, Reconciler, WorkQueue};
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::caches::{Caches, MADE, ON_DEMAND};
 use super::key::Key;
@@ -126,7 +127,11 @@ impl Reconciler for Controller {
     }
 
     fn plan((caches, key, now): &Self::Observed) -> Vec<Write> {
-        plan(caches, key, *now)
+        // Regular expressions and keys take a while, and other controllers share the workers.
+        match Handle::current().runtime_flavor() {
+            RuntimeFlavor::MultiThread => tokio::task::block_in_place(|| plan(caches, key, *now)),
+            _ => plan(caches, key, *now),
+        }
     }
 
     async fn apply(&self, key: &Key, _: &Self::Observed, plan: &Vec<Write>) -> Result<(), Error> {

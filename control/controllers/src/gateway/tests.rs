@@ -204,7 +204,7 @@ fn annotated(caches: &Caches, spec: &Value, annotations: &[(&str, &str)]) -> (Pa
 }
 
 #[tokio::test]
-async fn a_certificate_is_stored_once_and_an_ingress_is_served_up_to_its_budget() {
+async fn a_certificate_is_stored_once_and_an_ingress_has_a_budget() {
     let caches = caches();
     let own = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
     let [chain, private] = [own.cert.pem(), own.signing_key.serialize_pem()].map(|it| ByteString(it.into()));
@@ -217,10 +217,12 @@ async fn a_certificate_is_stored_once_and_an_ingress_is_served_up_to_its_budget(
     assert_eq!((part.certificates.len(), part.certificates[0].hosts.len(), part.routes.len()), (1, 2000, 2000));
     assert_eq!(warnings, [""; 0]);
 
-    let limit = format!("rules, hosts and certificates exceed {ROUTES_BYTES_MAX} bytes; split this object");
+    let limit = format!(
+        "rules, hosts and certificates exceed {ROUTES_BYTES_MAX} bytes; split this object; this Ingress is not served"
+    );
     let (part, warnings) = translated(&caches, &spec(4000, 1));
-    assert_eq!(warnings, [format!("spec.rules[{}]: {limit}", part.routes.len())]);
-    assert!(part.routes.len() > 2000);
+    assert!(warnings[0].starts_with("spec.rules[") && warnings[0].ends_with(&limit), "{warnings:?}");
+    assert!(part.routes.is_empty());
     let (part, warnings) = translated(&caches, &spec(2000, 10));
     assert_eq!((part.routes.len(), warnings), (0, vec![format!("spec.tls[8]: {limit}")]));
 }
@@ -264,6 +266,13 @@ async fn the_namespace_that_serves_a_host_first_owns_it() {
 async fn an_ingress_whose_restrictions_cannot_be_enforced_keeps_its_paths_closed() {
     let caches = caches();
     put(&caches.services, "a/web", json!({"spec": {"ports": [{"port": 80}]}}));
+    for key in ["b/shared", "b/private"] {
+        put(&caches.services, key, json!({"spec": {"ports": [{"port": 80}]}}));
+    }
+    let mut shared = grant("Ingress", "Service", "shared");
+    shared["spec"]["from"][0]["group"] = "networking.k8s.io".into();
+    put(&caches.grants, "b/ingresses", shared);
+    put(&caches.grants, "b/routes", grant("HTTPRoute", "Service", ""));
     let passwords = skep_informer::Informer::new();
     let metadata = json!({"namespace": "a", "name": "users", "resourceVersion": "1"});
     passwords
@@ -280,6 +289,8 @@ async fn an_ingress_whose_restrictions_cannot_be_enforced_keeps_its_paths_closed
         (basic("b/users"), Some("must be in the namespace")),
         (vec![("auth-url", "http://web.a.svc.cluster.local/")], None),
         (vec![("auth-url", "http://none.a.svc.cluster.local/")], Some("Service a/none does not exist")),
+        (vec![("auth-url", "http://shared.b.svc/")], None),
+        (vec![("auth-url", "http://private.b.svc/")], Some("needs a ReferenceGrant")),
         (vec![("auth-url", "https://$host/auth")], Some("no wildcard")),
         (vec![("server-snippet", "deny all;")], Some("may restrict access")),
     ] {
@@ -293,6 +304,40 @@ async fn an_ingress_whose_restrictions_cannot_be_enforced_keeps_its_paths_closed
             [("/admin", 0, false), ("/b", served, false), ("/.well-known/acme-challenge/t", served, true)]
         );
         assert!(warnings[0].contains(refusal.unwrap_or("look-around")), "{warnings:?}");
+    }
+}
+
+#[tokio::test]
+async fn an_ingress_or_route_beyond_its_budget_keeps_its_paths_closed() {
+    let (caches, texts) = (caches(), ["/a", "/b/x{9000}", "/c"]);
+    put(&caches.services, "a/web", json!({"spec": {"ports": [{"port": 80}]}}));
+    let assert_closed = |part: &Part| {
+        let matches = part.routes[0].rules.iter().flat_map(|rule| &rule.matches);
+        assert_eq!(Vec::from_iter(matches.map(|it| (it.path(), it.regexes()))), texts.map(|text| (text, 0)));
+        assert_eq!(part.targets().count(), 0);
+    };
+    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+    let paths = texts.map(|path| json!({"path": path, "pathType": "Prefix", "backend": backend}));
+    let spec = json!({"ingressClassName": "skep", "rules": [{"http": {"paths": paths}}]});
+    let (part, warnings) = annotated(&caches, &spec, &[("use-regex", "true")]);
+    assert!(warnings[0].starts_with("spec.rules[0]: regular expressions are too expensive"), "{warnings:?}");
+    assert_closed(&part);
+
+    let listeners = json!([{"name": "http", "port": 80, "protocol": "HTTP"}]);
+    put(&caches.gateways, "a/front", json!({"spec": {"gatewayClassName": "skep", "listeners": listeners}}));
+    let backends = json!([{"kind": "Service", "name": "web", "port": 80}]);
+    let large = json!({"type": "RequestHeaderModifier", "requestHeaderModifier": {"remove": ["x".repeat(64 << 10)]}});
+    for (kind, filters) in [("RegularExpression", json!([])), ("Exact", json!([large]))] {
+        let rules = texts.map(|path| {
+            json!({"matches": [{"path": {"type": kind, "value": path}}], "backendRefs": backends, "filters": filters})
+        });
+        let spec = json!({"parentRefs": [{"group": GROUP, "kind": "Gateway", "name": "front"}], "rules": rules});
+        let key = put_route(&caches, RouteKind::Http, "web", json!({"spec": spec}));
+        assert_eq!(reasons(&status(&caches, &key)["parents"][0]), "LimitExceeded ResolvedRefs");
+        let writes = plan(&caches, &key, Timestamp::UNIX_EPOCH);
+        let [_, Write::Secret(change), Write::Warning(..), _] = &writes[..] else { panic!("other writes") };
+        let Change::Create(secret) = &**change else { panic!("there is no part yet") };
+        assert_closed(&serde_json::from_slice(&secret.data.as_ref().unwrap()[PART_KEY].0).unwrap());
     }
 }
 

@@ -125,9 +125,8 @@ fn values(errors: &mut Errors, path: &Path<'_>, raw: &Value) {
         nested(errors, &path.child("not"), not, false);
     }
     if let Some(pattern) = raw.get("pattern").and_then(Value::as_str)
-        && let Err(error) = skep_cel::pattern::check(pattern)
+        && let Err(why) = skep_cel::pattern::check(pattern)
     {
-        let why = error.to_string().lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned();
         let detail = format!("must be a valid regular expression, but isn't: {why}");
         errors.invalid(&path.child("pattern"), pattern, &detail);
     }

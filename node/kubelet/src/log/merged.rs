@@ -12,8 +12,8 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use regex::bytes::Regex;
 use serde_json::json;
+use skep_regex::{Budget, Options, Regex};
 use tokio::sync::mpsc;
 
 use super::kept::GonePod;
@@ -26,6 +26,13 @@ const CHUNK: usize = 32 * 1024;
 /// Longer lines are split.
 const LINE_LEN_MAX: usize = 1 << 20;
 
+/// The steps for compiling the pattern of a log query. With more, the query is refused.
+#[doc(alias = "limit")]
+const GREP_COMPILE_STEPS_MAX: usize = 1 << 21;
+/// The steps of a log query's pattern for each byte of a line. A line that takes more is sent.
+#[doc(alias = "limit")]
+const GREP_BYTE_STEPS_MAX: usize = 512;
+
 /// Labels of pods, by uid.
 pub(crate) type Labels = HashMap<String, BTreeMap<String, String>>;
 
@@ -37,6 +44,11 @@ pub(crate) struct Filter {
     pub(crate) since: Option<Timestamp>,
     pub(crate) pattern: Option<Regex>,
     pub(crate) follow: bool,
+}
+
+/// Compiles the pattern of a log query.
+pub(crate) fn pattern(text: &str) -> Result<Regex, skep_regex::Error> {
+    Regex::new(text, Options::new(GREP_COMPILE_STEPS_MAX), &mut Budget::new(GREP_COMPILE_STEPS_MAX))
 }
 
 /// Sends the lines of all logs below `root`, until the reader is gone. `pods` returns the labels of
@@ -143,8 +155,9 @@ impl Source {
         loop {
             // A container may end without a line break. For a follower, the rest may yet come.
             let line = self.line(filter.since).or_else(|| self.partial.take_if(|_| !filter.follow))?;
+            let mut budget = Budget::new((line.text.len() + 1) * GREP_BYTE_STEPS_MAX);
             let wanted = filter.since.is_none_or(|since| line.time >= since)
-                && filter.pattern.as_ref().is_none_or(|pattern| pattern.is_match(&line.text));
+                && filter.pattern.as_ref().is_none_or(|pattern| pattern.is_match(&line.text, &mut budget) != Ok(false));
             if wanted {
                 return Some(line);
             }
@@ -306,7 +319,7 @@ mod tests {
         let one = Filter { namespace: Some("n".to_owned()), since, ..filter() };
         assert_eq!(texts(root.path(), one).await, ["a line 5", "a line 7"]);
         let labels = |labels: &BTreeMap<String, String>| labels.contains_key("app");
-        let one = Filter { labels: Box::new(labels), pattern: Some(Regex::new("[37]$").unwrap()), ..filter() };
+        let one = Filter { labels: Box::new(labels), pattern: Some(pattern("[37]$").unwrap()), ..filter() };
         assert_eq!(texts(root.path(), one).await, ["a line 3", "a line 7"]);
     }
 

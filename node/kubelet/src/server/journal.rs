@@ -35,9 +35,10 @@ impl LogQuery {
                     let boot = value.parse::<i32>().ok().filter(|boot| *boot <= 0);
                     (boot.map(|boot| format!("--boot={boot}")), "0 for this boot, -1 for the one before, and so on")
                 }
-                "pattern" => {
-                    (regex::Regex::new(&value).ok().map(|_| format!("--grep={value}")), "a regular expression")
-                }
+                "pattern" => (
+                    crate::log::pattern(&value).ok().map(|_| format!("--grep={value}")),
+                    "a regular expression",
+                ),
                 _ => continue,
             };
             query.filters.push(filter.ok_or_else(|| format!("{name} is {value:?}, but must be {expected}"))?);

@@ -10,11 +10,10 @@ use axum::response::IntoResponse;
 use http::header::CONTENT_TYPE;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::core::{Selector, SelectorExt as _};
-use regex::bytes::Regex;
 use tokio::sync::mpsc;
 
 use super::{Rejection, Server, bad, logs};
-use crate::log::{Filter, Labels, send_merged};
+use crate::log::{Filter, Labels, pattern, send_merged};
 
 /// Chunks that wait for the client.
 const CHUNKS_MAX: usize = 4;
@@ -52,7 +51,7 @@ fn filter(query: &HashMap<String, String>) -> Result<Filter, String> {
         namespace: text("namespace").cloned(),
         labels: Box::new(labels),
         since: text("sinceTime").map(|at| at.parse()).transpose().map_err(|error| invalid("sinceTime", &error))?,
-        pattern: text("grep").map(|re| Regex::new(re)).transpose().map_err(|error| invalid("grep", &error))?,
+        pattern: text("grep").map(|re| pattern(re)).transpose().map_err(|error| invalid("grep", &error))?,
         follow: logs::flag(query, "follow"),
     })
 }

@@ -50,6 +50,7 @@ fn main() -> ExitCode {
         policy::annotations_limit_requests,
         policy::annotations_authenticate_requests,
         policy::a_cookie_keeps_its_endpoint,
+        policy::rules_beyond_their_budgets_answer_500,
     ];
     let trials = tests.map(|(name, test)| {
         Trial::test(name, move || {

@@ -97,3 +97,23 @@ pub(crate) async fn a_cookie_keeps_its_endpoint() {
     proxy.serve(&[two], fields).await;
     assert_has(&proxy.get("/", &lines).await, &[&format!("from {two}."), "set-cookie"]);
 }
+
+pub(crate) async fn rules_beyond_their_budgets_answer_500() {
+    let (mut proxy, backend) = (Proxy::start(json!({})).await, Backend::start(None).await);
+    proxy.serve(&[backend.address], json!({})).await;
+    let (mut part, regex) = (proxy.route(), |value| json!({"path": {"type": "RegularExpression", "value": value}}));
+    part["routes"][0]["rules"][0]["matches"] = json!(vec![regex("/x+/edit"); 100]);
+    proxy.set("ingress-2", part.clone()).await;
+    assert_eq!(proxy.process.flush().await.unwrap(), None);
+    // On the worker, on another thread, and beyond the budget.
+    for (len, expected) in [(1, "200 OK"), (1_000, "200 OK"), (3_000, "too expensive to match")] {
+        assert_has(&proxy.get(&format!("/{}", "x".repeat(len)), "").await, &[expected]);
+    }
+    assert_eq!(proxy.process.stats().await.unwrap().refusals.iter().sum::<u64>(), 1);
+
+    part["routes"][0]["rules"][0]["matches"] = json!([regex("/a/x{9000}")]);
+    proxy.set("ingress-2", part).await;
+    assert_eq!(proxy.process.flush().await.unwrap(), Some(skep_proxy::SetAside::OverBudget));
+    assert_has(&proxy.get("/a/x", "").await, &["500 Internal"]);
+    assert_has(&proxy.get("/b", "").await, &["200 OK"]);
+}

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::servers::Pair;
 
 /// Text that each server chooses: UIDs, cluster IPs, the suffixes of generated names, tokens, ages.
+#[expect(clippy::disallowed_methods, reason = "a constant")]
 static CHOSEN: LazyLock<Regex> = LazyLock::new(|| {
     let pattern = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|10\.96\.\d+\.\d+|(access|generated)-\w{5}|^eyJ.*|^\d+s$";
     Regex::new(pattern).expect("the pattern is valid")

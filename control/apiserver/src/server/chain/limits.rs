@@ -96,7 +96,12 @@ async fn short(server: &Inner, account: Account, mut call: Call, next: Next) -> 
             bytes
         }
     };
-    let meter = server.limits.meter(account, if bytes < LARGE_BYTES_MIN { Size::Small } else { Size::Large });
+    let size = match bytes {
+        LARGE_BYTES_MIN.. => Size::Large,
+        _ if body_bytes > 0 && has_expressions(server, &call.info) => Size::Unpredictable,
+        _ => Size::Small,
+    };
+    let meter = server.limits.meter(account, size);
     let began = Instant::now();
     let (turn, output) = (meter.turn().await?, Output::of_error(&call.headers));
     call.queued = began.elapsed();
@@ -112,6 +117,15 @@ async fn short(server: &Inner, account: Account, mut call: Call, next: Next) -> 
     };
     let response = meter.run(work.in_current_span()).await?;
     Ok(response.map(|body| Body::new(permit.attach_to_body(meter.stream(body)))))
+}
+
+/// Whether writing the resource compiles or evaluates CEL or regular expressions.
+fn has_expressions(server: &Inner, path: &Path) -> bool {
+    let Path::Resource(info) = path else { return false };
+    let served = || Served::find(&server.registry(), &info.group, &info.version, &info.resource);
+    matches!(&*info.group, "apiextensions.k8s.io" | "admissionregistration.k8s.io" | "resource.k8s.io")
+        || info.resource == "ingresses"
+        || served().is_some_and(|served| served.definition.is_some())
 }
 
 /// The size of a request's body, or the largest size if it is unknown. The header is used because

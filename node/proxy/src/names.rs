@@ -1,0 +1,150 @@
+//! Resolves the authentication servers that are not named as Services.
+//!
+//! A tenant chooses these names and their addresses, and policies see the proxy as a node. So no
+//! address is used that leads to a pod or a node, except that of the Ingresses themselves.
+
+use std::collections::{HashMap, HashSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::sync::{Mutex, PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Shared};
+use ipnet::IpNet;
+use skep_fair::{FairPool, PoolLimits};
+
+use crate::endpoints::Candidates;
+use crate::protocol::ClusterAddress;
+use crate::state::lock;
+
+/// DNS lookups in progress in an ingress proxy, and an eighth of that for one namespace. Up to 256
+/// more of a namespace wait; the requests for further ones get 500.
+#[doc(alias = "limit")]
+const LOOKUPS_MAX: usize = 64;
+const LOOKUPS: PoolLimits = PoolLimits { permits: LOOKUPS_MAX, tenant_permits: LOOKUPS_MAX / 8, tenant_waiters: 256 };
+const ADDRESSES_MAX: usize = 16;
+const NAME_TTL: Duration = Duration::from_secs(30);
+const FAILED_NAME_TTL: Duration = Duration::from_secs(2);
+
+/// The addresses of a name, each with whether this node has it.
+type Found = Vec<(IpAddr, bool)>;
+
+pub(crate) struct Names {
+    cluster: RwLock<HashSet<ClusterAddress>>,
+    /// Each lookup blocks a thread.
+    lookups: FairPool,
+    /// By namespace and name, so that no namespace waits in the queue of another. A lookup outlives
+    /// the requests that wait for it.
+    known: Mutex<HashMap<[String; 2], (Instant, Shared<BoxFuture<'static, Found>>)>>,
+}
+
+impl Names {
+    pub(crate) fn new() -> Self {
+        Self { cluster: RwLock::default(), lookups: FairPool::new(LOOKUPS), known: Mutex::default() }
+    }
+
+    pub(crate) fn set(&self, address: ClusterAddress, is_used: bool) {
+        let mut cluster = self.cluster.write().unwrap_or_else(PoisonError::into_inner);
+        if is_used {
+            cluster.insert(address)
+        } else {
+            cluster.remove(&address)
+        };
+    }
+
+    /// The allowed addresses of a name.
+    pub(crate) async fn resolve(&self, namespace: &str, name: &str, port: u16) -> Candidates {
+        let key = [namespace, name.trim_matches(['[', ']'])].map(str::to_owned);
+        let start = |key: &[String; 2]| {
+            let task = tokio::spawn(look_up(self.lookups.clone(), key.clone()));
+            (Instant::now(), task.map(Result::unwrap_or_default).boxed().shared())
+        };
+        let found = lock(&self.known).entry(key).or_insert_with_key(start).1.clone();
+        let found = found.await;
+        let all = found.iter().map(|(ip, is_own)| (SocketAddr::new(*ip, port), *is_own));
+        let allowed: Candidates = all.filter_map(|(to, is_own)| self.allows(to, is_own).then_some(to)).collect();
+        if allowed.is_empty() && !found.is_empty() {
+            skep_https::count_refusal("ingress lookups", "internal");
+            tracing::debug!(namespace, name, port, "auth-url leads into the cluster; use NAME.NAMESPACE.svc");
+        }
+        allowed
+    }
+
+    pub(crate) fn sweep(&self) {
+        lock(&self.known).retain(|_, (since, found)| {
+            let found = found.clone().now_or_never();
+            found.is_none_or(|found| since.elapsed() < if found.is_empty() { FAILED_NAME_TTL } else { NAME_TTL })
+        });
+    }
+
+    fn allows(&self, to: SocketAddr, is_own: bool) -> bool {
+        let cluster = self.cluster.read().unwrap_or_else(PoisonError::into_inner);
+        let mut ranges = std::iter::successors(Some(IpNet::from(to.ip())), IpNet::supernet);
+        let is_inside = is_own
+            || cluster.contains(&ClusterAddress::NodePort(to.port()))
+            || ranges.any(|range| cluster.contains(&ClusterAddress::Range(range)));
+        is_remote(to.ip()) && (!is_inside || cluster.contains(&ClusterAddress::Ingress(to)))
+    }
+}
+
+async fn look_up(pool: FairPool, [namespace, name]: [String; 2]) -> Found {
+    let Ok(_permit) = pool.acquire(&namespace).await else {
+        skep_https::count_refusal("ingress lookups", "full");
+        return Found::new();
+    };
+    let found = tokio::net::lookup_host((name, 0)).await.into_iter().flatten().take(ADDRESSES_MAX);
+    found.map(|address| address.ip().to_canonical()).map(|ip| (ip, is_own(ip))).collect()
+}
+
+/// The kernel reaches a local address from that same address. Nothing is sent.
+fn is_own(ip: IpAddr) -> bool {
+    let any: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let Ok(socket) = UdpSocket::bind((any, 0)) else { return true };
+    socket.connect((ip, 9)).and_then(|()| socket.local_addr()).is_ok_and(|source| source.ip() == ip)
+}
+
+/// A tenant must not reach the node's local servers or a cloud's metadata, as with an
+/// EndpointSlice.
+fn is_remote(address: IpAddr) -> bool {
+    let is_link_local = match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    };
+    !is_link_local && !address.is_loopback() && !address.is_unspecified() && !address.is_multicast()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_ingresses_and_addresses_outside_the_cluster_are_used() {
+        let (names, range) = (Names::new(), |text: &str| ClusterAddress::Range(text.parse().unwrap()));
+        let ingress = ClusterAddress::Ingress("203.0.113.200:443".parse().unwrap());
+        let ranges = ["203.0.113.0/25", "203.0.113.200/32", "2001:db8::/64"].map(range);
+        ranges.into_iter().chain([ingress, ClusterAddress::NodePort(30_080)]).for_each(|it| names.set(it, true));
+        for (name, port, allowed) in [
+            ("203.0.113.127", 80, 0),
+            ("[::ffff:203.0.113.127]", 80, 0),
+            ("[2001:db8::1]", 80, 0),
+            ("203.0.113.128", 80, 1),
+            ("203.0.113.128", 30_080, 0),
+            ("203.0.113.200", 443, 1),
+            ("203.0.113.200", 80, 0),
+        ] {
+            assert_eq!(names.resolve("a", name, port).await.len(), allowed, "{name}:{port}");
+        }
+        names.set(ranges[0], false);
+        assert_eq!(names.resolve("a", "203.0.113.127", 80).await.len(), 1);
+        assert!(is_own(Ipv4Addr::LOCALHOST.into()));
+    }
+
+    #[tokio::test]
+    async fn a_namespace_does_not_wait_for_the_lookups_of_another() {
+        let names = Names::new();
+        let _held = futures::future::join_all((0..LOOKUPS.tenant_permits).map(|_| names.lookups.acquire("a"))).await;
+        assert!(names.resolve("a", "203.0.113.128", 80).now_or_never().is_none());
+        assert_eq!(names.resolve("b", "203.0.113.128", 80).await.len(), 1);
+        assert!(names.resolve("a", "203.0.113.128", 80).now_or_never().is_none());
+    }
+}
