@@ -225,6 +225,63 @@ fn ingresses_and_gateways_lead_clients_outside_to_pods() -> Result<()> {
 }
 
 #[test]
+fn auth_urls_reach_other_namespaces_only_with_a_grant() -> Result<()> {
+    let test = TestFleet::start("e2e-auth-url", Options::default())?;
+    let (nodes, router) = (test.fleet.nodes(), test.fleet.router());
+    let [first, second] = [test.fleet.address(&nodes[0])?.to_string(), test.fleet.address(&nodes[1])?.to_string()];
+    let (client, mirrors) = (Client::new(&router)?, Mirrors::start(&router)?);
+    let routes =
+        INGRESS.replace("spec: {selector", "spec: {type: NodePort, selector").replace("- host: shop.test\n   ", "-");
+    test.apply(&[echo("echo", &nodes[1], ""), mirrors.manifest(), routes].concat())?;
+    answers(&["200 OK"], || client.connect(&first, 80)?.get("h", "/name"))?;
+
+    // Without endpoints, an authenticated request gets 503.
+    let guest = |args: &str| test.fleet.kubectl(&Vec::from_iter(args.split(' ').chain(["-n", "kube-public"])));
+    guest("create service clusterip empty --tcp 80")?;
+    let field = |kind, path: &str| test.fleet.kubectl(&["get", kind, "echo", "-o", &format!("jsonpath={{{path}}}")]);
+    for (name, server, status) in [
+        ("outside", mirrors.authority(), "503 Service"),
+        ("ingress", first.clone(), "503 Service"),
+        ("pod", field("pod", ".status.podIP")? + ":8080", "500 Internal"),
+        ("cluster-ip", field("service", ".spec.clusterIP")?, "500 Internal"),
+        ("node-port", format!("{second}:{}", field("service", ".spec.ports[0].nodePort")?), "500 Internal"),
+        ("service", "echo.default.svc".to_owned(), "500 Internal"),
+    ] {
+        let url = format!("nginx.ingress.kubernetes.io/auth-url=http://{server}/name");
+        guest(&format!("create ingress {name} --rule {name}.test/=empty:80 --annotation {url}"))?;
+        answers(&[status], || client.connect(&first, 80)?.get(&format!("{name}.test"), "/"))?;
+    }
+    let metrics = format!("/api/v1/nodes/{}/proxy/metrics", nodes[0]);
+    test.wait_for(&["--raw", &metrics], |text| text.contains("{limit=\"lookups\",reason=\"internal\"} 3"))?;
+    test.apply(&GRANT.replace("gateway.networking.k8s.io, kind: HTTPRoute", "networking.k8s.io, kind: Ingress"))?;
+    answers(&["503 Service"], || client.connect(&first, 80)?.get("service.test", "/"))
+}
+
+/// Keeps a node's proxy from starting, until the node has been seen to be behind.
+fn break_proxy(test: &TestFleet, node: &str) -> Result<()> {
+    let hosts = test.fleet.node_dir(node).join("proxy/root/etc/hosts");
+    std::fs::remove_file(&hosts)?;
+    std::fs::create_dir(&hosts)?;
+    let parent = test.fleet.node_pid(node)?.to_string();
+    for process in std::fs::read_dir("/proc")? {
+        let stat = std::fs::read_to_string(process?.path().join("stat")).unwrap_or_default();
+        if let [id, "(skep-proxy)", _, own_parent, ..] = Vec::from_iter(stat.split(' '))[..]
+            && own_parent == parent
+        {
+            nix::sys::signal::kill(nix::unistd::Pid::from_raw(id.parse()?), nix::sys::signal::SIGKILL)?;
+        }
+    }
+    let failures = || anyhow::Ok(std::fs::read_to_string(test.fleet.log_path(node))?.matches("restarting it").count());
+    test.fleet.kubectl(&["create", "service", "clusterip", "late", "--tcp", "80"])?;
+    let before = failures()?;
+    wait_until("further starts to fail", WITHIN, || Ok(failures()? >= before + 2))?;
+    let lag = || test.fleet.skep(&["net", "lag", "-o", "jsonpath={[0].name} {[0].state}"]);
+    answers(&[&format!("{node} Behind")], lag)?;
+    std::fs::remove_dir(&hosts)?;
+    answers(&["Current"], lag)
+}
+
+#[test]
 fn proxies_outlive_definitions_and_daemons_and_end_with_their_class() -> Result<()> {
     let mut test = TestFleet::start("e2e-ingress", Options::default())?;
     let ([one, two], router) = ([1, 2].map(|number| format!("e2e-ingress-{number}")), test.fleet.router());
@@ -260,6 +317,9 @@ fn proxies_outlive_definitions_and_daemons_and_end_with_their_class() -> Result<
     test.fleet.kubectl(&["delete", "httproute", "guest", "-n", "kube-public"])?;
     answers(&["echo-one"], || get("guest.test", "/name"))?;
     assert_eq!(socket.echo("still here\n")?, "still here\n");
+
+    break_proxy(&test, &one)?;
+    answers(&["echo-one"], || get("guest.test", "/name"))?;
 
     // A node that is no longer a proxy loses its permission. In the end, nothing is left.
     test.fleet.kubectl(&["label", "node", &two, "node-role.kubernetes.io/ingress="])?;

@@ -111,6 +111,10 @@ impl Mirrors {
         Ok(Self { port, _runtime: runtime })
     }
 
+    pub(super) fn authority(&self) -> String {
+        format!("{ADDRESS}:{}", self.port)
+    }
+
     /// The Service `mirror`, with HTTP/1.1 at port 80 and HTTP/2 at port 81.
     pub(super) fn manifest(&self) -> String {
         let port = self.port;
