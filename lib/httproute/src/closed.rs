@@ -41,15 +41,18 @@ impl Part {
     }
 
     /// Replaces the rules of a closed part by one for the common start of all paths, on all its
-    /// hosts. Only the exact paths of other parts take precedence.
+    /// hosts. Only the exact paths of other parts take precedence. All namespaces share the empty
+    /// hostname, so there it ranks as a prefix, unless the part is restricted.
     pub fn close_hosts(&mut self) {
         let routes = std::mem::take(&mut self.routes);
         let starts = routes.iter().flat_map(|route| &route.rules).flat_map(|rule| {
             rule.matches.iter().map(Match::path_start).chain(rule.matches.is_empty().then(String::new))
         });
         let common = starts.reduce(|a, b| a.chars().zip(b.chars()).map_while(|(a, b)| (a == b).then_some(a)).collect());
-        let rules = vec![Rule { matches: vec![Match::of_all_paths(&common.unwrap_or_default())], ..Rule::default() }];
         let hostnames: BTreeSet<String> = routes.iter().flat_map(|route| route.hostnames.clone()).collect();
+        let outranks = self.is_restricted || !hostnames.contains("");
+        let rules =
+            vec![Rule { matches: vec![Match::of_start(&common.unwrap_or_default(), outranks)], ..Rule::default() }];
         let hostnames = hostnames.into_iter().collect();
         // All routes of a part have the same listeners.
         self.routes.extend(routes.into_iter().next().map(|first| Route { hostnames, rules, ..first }));

@@ -139,8 +139,8 @@ impl Match {
         Self::of_path(kind, if path.is_empty() { "/" } else { path })
     }
 
-    pub(crate) fn of_all_paths(start: &str) -> Self {
-        Self::of_path(ALL_PATHS, start)
+    pub(crate) fn of_start(start: &str, outranks_prefixes: bool) -> Self {
+        Self::of_path(if outranks_prefixes { ALL_PATHS } else { PREFIX_REGEX_START }, start)
     }
 
     /// A match with the same precedence that accepts at least the same requests.
@@ -206,9 +206,9 @@ impl Match {
 }
 
 const WHOLE_VALUE: Options = Options { anchor: Anchor::Both, ..Options::new(REGEX_BYTES_MAX) };
-/// The canonical form of a path is ASCII.
-const WHOLE_PATH: Options = Options { is_for_ascii: true, ..WHOLE_VALUE };
-const PATH_PREFIX: Options = Options { anchor: Anchor::Start, ignores_case: true, ..WHOLE_PATH };
+/// The canonical form of a path is ASCII. Headers have no encoding, and are matched by bytes.
+const WHOLE_ASCII: Options = Options { is_for_ascii: true, ..WHOLE_VALUE };
+const PATH_PREFIX: Options = Options { anchor: Anchor::Start, ignores_case: true, ..WHOLE_ASCII };
 
 fn regex(value: &str, options: Options, budget: &mut Budget) -> Result<Regex, String> {
     Regex::new(value, options, budget).map_err(|why| format!("value must be a regular expression: {why}"))
@@ -242,7 +242,7 @@ impl Pattern {
             PREFIX_REGEX_START => Ok(Self::Start(literal_start(&path.value).to_owned(), (1, prefix_len))),
             LAST_SEGMENT => Ok(Self::Suffix(normal()?)),
             PREFIX_REGEX => Ok(Self::PrefixRegex(regex(&path.value, PATH_PREFIX, budget)?, prefix_len)),
-            other => Self::new(other, &path.value, WHOLE_PATH, budget),
+            other => Self::new(other, &path.value, WHOLE_ASCII, budget),
         }
     }
 
@@ -265,13 +265,14 @@ fn by_name<N: PartialEq>(
     field: &str,
     all: &[ValueMatch],
     parse: fn(&str) -> Option<N>,
+    options: Options,
     budget: &mut Budget,
 ) -> Result<Vec<(N, Pattern)>, String> {
     let mut patterns: Vec<(N, Pattern)> = Vec::new();
     for (index, one) in all.iter().enumerate() {
         let name = parse(&one.name).ok_or_else(|| format!("{field}[{index}].name is not valid"))?;
-        let pattern = Pattern::new(&one.r#type, &one.value, WHOLE_VALUE, budget)
-            .map_err(|why| format!("{field}[{index}].{why}"))?;
+        let pattern =
+            Pattern::new(&one.r#type, &one.value, options, budget).map_err(|why| format!("{field}[{index}].{why}"))?;
         if patterns.iter().all(|(earlier, _)| *earlier != name) {
             patterns.push((name, pattern));
         }
@@ -285,8 +286,8 @@ impl Matcher {
         Ok(Self {
             path: path.map_err(|why| format!("path.{why}"))?,
             method: wanted.method.as_deref().map(str::parse).transpose().map_err(|_| "method is not valid")?,
-            headers: by_name("headers", &wanted.headers, |name| name.parse().ok(), budget)?,
-            query: by_name("queryParams", &wanted.query_params, |name| Some(name.to_owned()), budget)?,
+            headers: by_name("headers", &wanted.headers, |name| name.parse().ok(), WHOLE_ASCII, budget)?,
+            query: by_name("queryParams", &wanted.query_params, |name| Some(name.to_owned()), WHOLE_VALUE, budget)?,
         })
     }
 

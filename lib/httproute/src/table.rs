@@ -29,7 +29,8 @@ const HOST_CERTIFICATES_MAX: usize = 256;
 pub enum Unrouted {
     /// No rule matches, or the connection belongs to another listener.
     Status(StatusCode),
-    /// The steps ran out at a rule of this namespace.
+    /// The steps ran out at the rules of this namespace. It is empty if several had a part in that,
+    /// so that none can spend the share of another.
     Exhausted(String),
 }
 
@@ -213,6 +214,7 @@ impl<T> Table<T> {
         let (request, mut budget) = (Request::new(request), Budget::new(steps));
         // The Ingresses of the most specific host. Other namespaces get none of its requests.
         let mut closest: &[(String, usize)] = &[];
+        let mut payer: Option<&str> = None;
         for (labels, hostname) in candidates(host).enumerate() {
             let Some(rules) = hosts.get(hostname) else { continue };
             let (is_deep, owners) = (labels > 1 && !hostname.is_empty(), closest);
@@ -221,20 +223,18 @@ impl<T> Table<T> {
             }
             let is_owner = |namespace: &str| owners.is_empty() || owners.iter().any(|(owner, _)| owner == namespace);
             let may_serve = |namespace: &str| !rules.is_ingress || (!is_deep && is_owner(namespace));
-            // Rules that may not serve the request are not evaluated, so they cannot fail it.
+            // Rules that may not serve the request are not evaluated.
             let Some((first, _)) = rules.owners.iter().find(|(owner, _)| may_serve(owner)) else { continue };
-            let mut payer = first.as_str();
+            let is_alone = rules.owners.len() == 1 && payer.is_none_or(|earlier| earlier == first.as_str());
+            let payer: &str = payer.insert(if is_alone { first.as_str() } else { "" });
+            let exhausted = |_: Exhausted| Unrouted::Exhausted(payer.to_owned());
             let found = rules.find(&request.path, &mut budget, |entry, budget| {
-                let namespace = entry.compiled.part.namespace();
-                if !may_serve(namespace) {
-                    return budget.spend(1).map(|()| false);
-                }
-                payer = namespace;
-                entry.matcher().matches(&request, budget)
+                budget.spend(1)?;
+                Ok(may_serve(entry.compiled.part.namespace()) && entry.matcher().matches(&request, budget)?)
             });
-            let Some(entry) = found.map_err(|_| Unrouted::Exhausted(payer.to_owned()))? else { continue };
+            let Some(entry) = found.map_err(exhausted)? else { continue };
             let matched = Matched::of_request(entry, rules.canary(entry), &request, &mut budget);
-            return Ok((open, matched.map_err(|_| Unrouted::Exhausted(entry.compiled.part.namespace().to_owned()))?));
+            return Ok((open, matched.map_err(exhausted)?));
         }
         Err(NOT_FOUND)
     }

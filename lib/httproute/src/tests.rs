@@ -343,6 +343,8 @@ fn a_request_beyond_its_budget_gets_no_other_rule() {
     let error = |host, steps| table.route(&socket(), None, host, &request, steps).err();
     assert_eq!([error("a.test", 100), error("a.test", 2_000)], [Some(Unrouted::Exhausted("a".to_owned())), None]);
     assert_eq!(error("b.test", 100), Some(Unrouted::Status(StatusCode::NOT_FOUND)), "other hosts do not pay");
+    add(&mut table, (3, "b/guest-ingress"), ["", "*.test"], json!({"matches": ingress_path("/b")}));
+    assert_eq!(table.route(&socket(), None, "a.test", &request, 100).err(), Some(Unrouted::Exhausted(String::new())));
 }
 
 #[test]
@@ -362,6 +364,8 @@ fn a_part_beyond_its_budget_keeps_its_paths_closed() {
     assert_eq!(part.entries(), 1);
     table.insert("large", Compiled::new(part, ()));
     assert_eq!(["GET /a/7", "GET /b"].map(|it| winner(&table, "h", it)), ["500", "open"]);
+    add(&mut table, (2, "other"), ["", ""], json!({"matches": [{"path": path("PathPrefix", "/a/other")}]}));
+    assert_eq!(winner(&table, "h", "GET /a/other"), "other");
     assert_eq!(["^/a(/|$)", "/a|/b", r"/a\(|/b", "/ab*"].map(closed::literal_start), ["/a", "", "", "/a"]);
 }
 

@@ -74,6 +74,10 @@ impl Routes {
     /// Stops serving a part. Returns those that have changed by that.
     pub(crate) fn set_aside(&mut self, name: &str, why: SetAside) -> Vec<ObjectName> {
         let Some(part) = self.parts.get(name).filter(|_| !self.set_aside.contains_key(name)) else { return Vec::new() };
+        // The listeners that all Ingresses share belong to no tenant.
+        if part.namespace().is_empty() {
+            return Vec::new();
+        }
         self.set_aside.insert(name.to_owned(), why);
         self.fit_closed(vec![key(name, part)])
     }

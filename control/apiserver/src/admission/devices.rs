@@ -22,6 +22,9 @@ const ADMIN_LABEL: &str = "resource.kubernetes.io/admin-access";
 const NODE: &str = "authentication.kubernetes.io/node-name";
 /// The user needs one of these verbs.
 const VERBS: [&str; 2] = ["update", "patch"];
+/// The CEL selectors of one ResourceClaim or template together. A new one with more is invalid.
+#[doc(alias = "limit")]
+const CLAIM_SELECTORS_BYTES_MAX: usize = 32 << 10;
 
 pub(super) fn check(
     admission: &Admission,
@@ -69,6 +72,10 @@ fn check_spec(
 ) {
     let path = path.child("devices.requests");
     let requests = spec.and_then(|spec| spec.devices.as_ref()).and_then(|devices| devices.requests.as_deref());
+    if !selectors_fit(requests.unwrap_or_default()) {
+        errors.forbidden(&path, &format!("all selectors together must have at most {CLAIM_SELECTORS_BYTES_MAX} bytes"));
+        return;
+    }
     for (i, DeviceRequest { exactly, first_available, .. }) in requests.into_iter().flatten().enumerate() {
         let path = path.index(i);
         if let Some(exactly) = exactly {
@@ -82,6 +89,14 @@ fn check_spec(
             check_selectors(errors, &path.index(i), alternative.selectors.as_deref());
         }
     }
+}
+
+/// They are compiled here, and again in each attempt to schedule a pod.
+fn selectors_fit(requests: &[DeviceRequest]) -> bool {
+    let exact = requests.iter().flat_map(|it| &it.exactly).flat_map(|it| &it.selectors);
+    let alternatives = requests.iter().flat_map(|it| &it.first_available).flatten().flat_map(|it| &it.selectors);
+    let all = exact.chain(alternatives).flatten().flat_map(|selector| &selector.cel);
+    all.map(|cel| cel.expression.len()).sum::<usize>() <= CLAIM_SELECTORS_BYTES_MAX
 }
 
 /// Admin access is for monitoring devices that others use.
@@ -165,4 +180,22 @@ fn is_on_node_of(user: &UserInfo, status: &ResourceClaimStatus) -> bool {
     let is_name = field.key == "metadata.name" && field.operator == "In";
     let nodes = user.extra.get(NODE).filter(|nodes| nodes.len() == 1);
     is_name && user.name.starts_with("system:serviceaccount:") && nodes.is_some() && nodes == field.values.as_ref()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_selectors_of_a_claim_share_a_limit() {
+        let fits = |more: usize| {
+            let of = |len: usize| json!({"selectors": [{"cel": {"expression": " ".repeat(len)}}]});
+            let requests = json!([{"exactly": of(CLAIM_SELECTORS_BYTES_MAX)}, {"firstAvailable": [of(more)]}]);
+            let requests: Vec<DeviceRequest> = skep_codec::from_value(requests).unwrap();
+            selectors_fit(&requests)
+        };
+        assert_eq!([0, 1].map(fits), [true, false]);
+    }
 }

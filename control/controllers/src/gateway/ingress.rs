@@ -238,12 +238,13 @@ impl Translator<'_> {
             Rule { matches: vec![one], ..Rule::default() }
         };
         let (rules, hostless) = (spec.rules.as_deref().unwrap_or_default(), [Default::default()]);
-        let mut routes = Vec::new();
+        let (mut routes, mut permitted) = (Vec::new(), HashMap::new());
         for rule in if rules.is_empty() { &hostless[..] } else { rules } {
             let host = rule.host.clone().unwrap_or_default();
             let paths = rule.http.iter().flat_map(|http| &http.paths).map(of_path);
             let all = paths.chain(spec.default_backend.iter().map(|_| Rule::default()));
-            routes.extend(self.owners.check(&host).is_ok().then(|| route(vec![host], all.collect())));
+            let is_permitted = *permitted.entry(host.clone()).or_insert_with(|| self.owners.check(&host).is_ok());
+            routes.extend(is_permitted.then(|| route(vec![host], all.collect())));
         }
         routes
     }

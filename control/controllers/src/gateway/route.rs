@@ -54,7 +54,9 @@ pub(super) fn rivals(caches: &Caches, kind: RouteKind, route: &Route) -> impl It
     let parents: BTreeSet<_> =
         route.spec.parent_refs.iter().map(|it| format!("{}/{}", it.kind, it.key(route.namespace()))).collect();
     let all = other.into_iter().flat_map(move |other| {
-        let routes: Vec<_> = parents.iter().flat_map(|used| caches.routes.of(other).using(used)).collect();
+        let mut routes: Vec<_> = parents.iter().flat_map(|used| caches.routes.of(other).using(used)).collect();
+        let mut seen = HashSet::new();
+        routes.retain(|route| seen.insert(Arc::as_ptr(route)));
         routes.into_iter().map(move |route| (other, route))
     });
     all.filter(|(_, other)| other.spec.hostnames.iter().any(|a| route.spec.hostnames.iter().any(|b| intersects(a, b))))
