@@ -736,7 +736,10 @@ pub(crate) fn enter_node(netns: Option<&Path>, name: &str) -> Result<()> {
 
 /// Runs a future on its own runtime, whose threads are in this thread's network namespace.
 pub(crate) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("start the runtime")?;
+    // The datapath tells a daemon's connections by these names, whatever the binary is called.
+    let _unnamed = std::fs::write("/proc/self/comm", "skep");
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = builder.thread_name("skep:worker").enable_all().build().context("start the runtime")?;
     let outcome = runtime.block_on(future);
     skep_telemetry::finish_traces();
     outcome

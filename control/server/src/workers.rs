@@ -30,7 +30,7 @@ pub(crate) struct Threads {
 
 impl Threads {
     pub(crate) fn start() -> Result<Self> {
-        let runtime = Builder::new_multi_thread().thread_name("controllers").enable_all().build();
+        let runtime = Builder::new_multi_thread().thread_name("skep:control").enable_all().build();
         let runtime = runtime.context("start the threads of the controllers")?;
         Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime) })
     }

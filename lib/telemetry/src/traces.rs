@@ -104,7 +104,7 @@ where
     let failed = |error: Box<dyn std::error::Error + Send + Sync>| TracesError::Export(error);
     let tasks = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
-        .thread_name("traces")
+        .thread_name("skep:traces")
         .enable_all()
         .build()
         .map_err(|error| failed(error.into()))?;

@@ -65,7 +65,7 @@ impl BfdSession {
         let (orders, ordered) = watch::channel(Order::Run(timers));
         let (reports, status) = watch::channel(BfdStatus { state: BfdState::Down, downs: 0, error: String::new() });
         let driver = Driver { peer, orders: ordered, status: reports };
-        std::thread::Builder::new().name("bfd".to_owned()).spawn(move || driver.run())?;
+        std::thread::Builder::new().name("skep:bfd".to_owned()).spawn(move || driver.run())?;
         Ok(Self { orders, status })
     }
 

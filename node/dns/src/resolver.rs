@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Weak, Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use hickory_proto::op::{Query, ResponseCode};
@@ -31,6 +31,8 @@ pub(crate) struct Resolver {
     domain: Name,
     /// The upstream servers of all namespaces.
     servers: Arc<Mutex<Servers>>,
+    /// The resolvers that [`Resolver::for_namespace`] has returned.
+    children: Mutex<Vec<Weak<Self>>>,
     /// Created on first use, and again when the servers have changed.
     upstreams: Mutex<Option<(Servers, Arc<Upstreams>)>>,
     stubs: Vec<Stub>,
@@ -46,15 +48,19 @@ impl Resolver {
     /// Creates a resolver for `zone`, without upstream servers. `stubs` are domains with their own
     /// servers.
     pub(crate) fn new(zone: Arc<RwLock<Zone>>, stubs: Vec<Stub>) -> Self {
-        let (namespace, servers, upstreams, turn, known) = Default::default();
+        let (namespace, servers, children, upstreams, turn, known) = Default::default();
         let domain = zone.read().unwrap_or_else(PoisonError::into_inner).domain().clone();
-        Self { namespace, zone, domain, servers, upstreams, stubs, turn, known, policy: None }
+        Self { namespace, zone, domain, servers, children, upstreams, stubs, turn, known, policy: None }
     }
 
     /// A resolver with the same zone, servers and policy, and empty caches.
-    pub(crate) fn for_namespace(&self, namespace: &str) -> Self {
+    pub(crate) fn for_namespace(&self, namespace: &str) -> Arc<Self> {
         let (namespace, servers, policy) = (namespace.to_owned(), Arc::clone(&self.servers), self.policy.clone());
-        Self { namespace, servers, policy, ..Self::new(Arc::clone(&self.zone), self.stubs.clone()) }
+        let child = Arc::new(Self { namespace, servers, policy, ..Self::new(Arc::clone(&self.zone), self.stubs.clone()) });
+        let mut children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
+        children.retain(|child| child.strong_count() > 0);
+        children.push(Arc::downgrade(&child));
+        child
     }
 
     /// Sets the servers for all names outside the zone, in all namespaces. This empties the caches.
@@ -76,10 +82,14 @@ impl Resolver {
         (version, self.known.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// How full the caches are: that of the zone's answers, and the fullest one of external names.
+    /// How full the fullest caches are: of the zone's answers, and of external names.
     pub(crate) fn pressure(&self) -> [f64; 2] {
         let (version, known) = self.known();
-        [known.pressure(version), self.upstreams.read().unwrap_or_else(PoisonError::into_inner).pressure()]
+        let upstreams = self.upstreams.lock().unwrap_or_else(PoisonError::into_inner);
+        let own = [known.pressure(version), upstreams.as_ref().map_or(0.0, |(_, upstreams)| upstreams.pressure())];
+        let children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
+        let others = children.iter().filter_map(Weak::upgrade).map(|child| child.pressure());
+        others.fold(own, |[a, b], [c, d]| [a.max(c), b.max(d)])
     }
 
     /// The answer, if the zone alone gives it. `search` is the client's search list.

@@ -45,7 +45,7 @@ pub fn server_main() -> ExitCode {
     let _leader = nix::unistd::setsid();
     // The kernel has named the process `exe`.
     let _unnamed = std::fs::write("/proc/self/comm", NAME);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = tokio::runtime::Builder::new_current_thread().thread_name(NAME).enable_all().build();
     match runtime.and_then(|runtime| runtime.block_on(run())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

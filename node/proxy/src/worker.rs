@@ -32,7 +32,7 @@ pub(crate) struct Worker {
 pub(crate) fn start_all(idle_max: usize) -> io::Result<Vec<Worker>> {
     let count = std::thread::available_parallelism().map_or(1, NonZero::get).min(WORKERS_MAX);
     let start = |_| {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let runtime = Builder::new_current_thread().thread_name(NAME).enable_all().build()?;
         let worker = Worker {
             runtime: runtime.handle().clone(),
             pool: Pool::new(idle_max / count),
