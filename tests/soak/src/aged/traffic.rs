@@ -97,8 +97,8 @@ impl Node<'_> {
         };
         if round == 0 {
             ensure!(!misses_repeats(new_names(200))?, "the DNS cache loses answers although it has room");
-            resolve(&socket, "unknown", new_names(DNS_CACHE_LEN))?;
         }
+        resolve(&socket, "unknown", new_names(DNS_CACHE_LEN))?;
         self.observe("dns_external", || Ok(self.pressure("dns_external")? >= 1.0 && misses_repeats(new_names(200))?))?;
         // Each spelling is cached on its own, and these are a quarter more than fit.
         let spelling = |number: u32| {
