@@ -8,6 +8,9 @@ use tokio::time::Instant;
 
 use crate::queue::{FairQueue, Turn};
 
+/// The nice value of expensive work: a tenth of a contended CPU.
+const NICE: i32 = 10;
+
 /// The size of a [`FairPool`].
 #[derive(Debug, Clone, Copy)]
 pub struct PoolLimits {
@@ -32,8 +35,7 @@ struct State {
     tenant_waiters: usize,
 }
 
-/// A share of a [`FairPool`], until it is dropped. Move it into blocking work, which outlives a
-/// caller that gives up.
+/// A share of a [`FairPool`], until it is dropped.
 #[derive(Debug)]
 pub struct Permit {
     pool: FairPool,
@@ -92,6 +94,21 @@ impl FairPool {
 }
 
 impl Permit {
+    /// Runs CPU-bound work on a new thread of low priority, which keeps the permit even if the
+    /// caller gives up. `None` if the work panics, or no thread can be started.
+    pub async fn run<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let (sender, receiver) = oneshot::channel();
+        let run = move || {
+            // SAFETY: the call takes no pointer. On Linux, it affects only this thread.
+            let _best_effort = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) };
+            let result = work();
+            drop(self);
+            let _caller_gave_up = sender.send(result);
+        };
+        std::thread::Builder::new().spawn(run).ok()?;
+        receiver.await.ok()
+    }
+
     /// Returns whether the permit was still held.
     fn release(&mut self) -> bool {
         let Some(turn) = self.turn.take() else { return false };

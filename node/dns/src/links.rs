@@ -91,7 +91,7 @@ impl Links {
     fn open(&mut self, pod: &PodLink) -> io::Result<Served> {
         let PodLink { name: link, namespace, search } = pod;
         let shared = self.served.values().map(|served| &served.resolver).find(|it| it.namespace == *namespace);
-        let resolver = shared.cloned().unwrap_or_else(|| Arc::new(self.resolver.for_namespace(namespace)));
+        let resolver = shared.cloned().unwrap_or_else(|| self.resolver.for_namespace(namespace));
         let mut served = Served { link: pod.clone(), resolver, sockets: Vec::new(), tasks: JoinSet::new() };
         let search: Vec<Name> = search.iter().filter_map(|domain| absolute(domain)).collect();
         for &address in &self.addresses {

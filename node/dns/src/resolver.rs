@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Weak, Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
 use hickory_proto::op::{Query, ResponseCode};
@@ -56,7 +56,8 @@ impl Resolver {
     /// A resolver with the same zone, servers and policy, and empty caches.
     pub(crate) fn for_namespace(&self, namespace: &str) -> Arc<Self> {
         let (namespace, servers, policy) = (namespace.to_owned(), Arc::clone(&self.servers), self.policy.clone());
-        let child = Arc::new(Self { namespace, servers, policy, ..Self::new(Arc::clone(&self.zone), self.stubs.clone()) });
+        let child =
+            Arc::new(Self { namespace, servers, policy, ..Self::new(Arc::clone(&self.zone), self.stubs.clone()) });
         let mut children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
         children.retain(|child| child.strong_count() > 0);
         children.push(Arc::downgrade(&child));

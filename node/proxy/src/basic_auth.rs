@@ -61,11 +61,7 @@ pub(crate) async fn check(
             return Some(true);
         }
         let (permit, hash, password) = (HASHING.acquire(namespace).await.ok()?, hash.clone(), password.to_owned());
-        let verify = move || {
-            let _permit = permit;
-            verify(&hash, &password)
-        };
-        let is_right = tokio::task::spawn_blocking(verify).await.unwrap_or(false);
+        let is_right = permit.run(move || verify(&hash, &password)).await?;
         let mut verified = lock(&passwords.verified);
         if is_right && verified.len() < VERIFIED_MAX {
             verified.insert(key.as_ref().to_vec());

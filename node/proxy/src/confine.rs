@@ -85,6 +85,8 @@ fn filter() -> Result<BpfProgram, BackendError> {
         (libc::SYS_socket, one_of(0, &[libc::AF_INET, libc::AF_INET6].map(i32::cast_unsigned))?),
         (libc::SYS_ioctl, one_of(1, &[libc::FIONBIO as u32, libc::FIONREAD as u32])?),
         (libc::SYS_prctl, one_of(0, &[libc::PR_SET_NAME.cast_unsigned()])?),
+        // Only for the calling thread.
+        (libc::SYS_setpriority, one_of(1, &[0])?),
         (libc::SYS_clone, vec![rule(0, SeccompCmpOp::MaskedEq(thread.into()), thread)?]),
     ]);
     let refuse = SeccompAction::Errno(libc::ENOSYS.cast_unsigned());

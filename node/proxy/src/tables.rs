@@ -80,11 +80,8 @@ impl Tables {
                 retry_later(StatusCode::SERVICE_UNAVAILABLE, None)
             })?;
             let (connection, host, head) = (Arc::clone(connection), host.to_owned(), head.clone());
-            let slow = tokio::task::spawn_blocking(move || {
-                let _permit = permit;
-                find(&connection, &host, &head, MATCH_STEPS_MAX)
-            });
-            found = slow.await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
+            let slow = permit.run(move || find(&connection, &host, &head, MATCH_STEPS_MAX));
+            found = slow.await.ok_or(StatusCode::INTERNAL_SERVER_ERROR)?;
         }
         found.map_err(|unrouted| match unrouted {
             Unrouted::Status(status) => status.into(),

@@ -49,7 +49,8 @@ static THREADS: LazyLock<usize> = LazyLock::new(|| std::thread::available_parall
 /// priority: those that a poll starts must not serve the store's other work.
 static BACKGROUND: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     let mut builder = Builder::new_multi_thread();
-    let built = builder.worker_threads(1).max_blocking_threads(*THREADS).thread_name("skep:api-low").enable_all().build();
+    let built =
+        builder.worker_threads(1).max_blocking_threads(*THREADS).thread_name("skep:api-low").enable_all().build();
     built.inspect_err(|error| tracing::error!(%error, "failed to start threads for expensive requests")).ok()
 });
 

@@ -35,10 +35,9 @@ impl LogQuery {
                     let boot = value.parse::<i32>().ok().filter(|boot| *boot <= 0);
                     (boot.map(|boot| format!("--boot={boot}")), "0 for this boot, -1 for the one before, and so on")
                 }
-                "pattern" => (
-                    crate::log::pattern(&value).ok().map(|_| format!("--grep={value}")),
-                    "a regular expression",
-                ),
+                "pattern" => {
+                    (crate::log::pattern(&value).ok().map(|_| format!("--grep={value}")), "a regular expression")
+                }
                 _ => continue,
             };
             query.filters.push(filter.ok_or_else(|| format!("{name} is {value:?}, but must be {expected}"))?);
