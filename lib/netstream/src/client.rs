@@ -6,8 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::stream::BoxStream;
-use futures::{StreamExt as _, stream};
+use futures::{Stream, StreamExt as _, stream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
 use skep_clock::InstantExt as _;
@@ -208,9 +207,9 @@ impl Client {
     async fn stream(&self, sink: &impl Sink) -> Result<(), Status> {
         let (revision, digest) = sink.position();
         // Acknowledgements begin after the first update. Earlier marks may be of another history.
-        let (begin, begun) = tokio::sync::oneshot::channel::<BoxStream<'static, FollowRequest>>();
-        let later = stream::once(begun).flat_map(|acks| acks.unwrap_or_else(|_| stream::empty().boxed()));
-        let requests = stream::iter([FollowRequest { revision, digest, partial: None }]).chain(later).boxed();
+        let (begin, begun) = tokio::sync::oneshot::channel::<Marks>();
+        let later = stream::once(begun).flat_map(|marks| stream::iter(marks).flat_map(acks));
+        let requests = stream::iter([FollowRequest { revision, digest, partial: None }]).chain(later);
         let opened = timeout(OPEN_TIMEOUT, self.grpc().follow(requests)).await;
         let mut updates = opened.map_err(|_| Status::deadline_exceeded("timed out"))??.into_inner();
         let (mut entries, mut begin) = (Vec::new(), Some(begin));
@@ -221,23 +220,23 @@ impl Client {
             applied.map_err(|error| Status::data_loss(error.to_string()))?;
             if let Some(begin) = begin.take() {
                 tracing::debug!(from = revision, to = commit.revision, "network stream opened");
-                let _ended = begin.send(acks(sink));
+                let _ended = begin.send((sink.marked(), sink.partial()));
             }
         }
         Ok(())
     }
 }
 
+/// [`Sink::marked`] and [`Sink::partial`].
+type Marks = (watch::Receiver<u64>, watch::Receiver<Option<Partial>>);
+
 /// The current acknowledgement, and one after each change.
-fn acks(sink: &impl Sink) -> BoxStream<'static, FollowRequest> {
-    let (marked, partial) = (sink.marked(), sink.partial());
+fn acks((marked, partial): Marks) -> impl Stream<Item = FollowRequest> + Send {
     let changes = stream::select(
         WatchStream::new(marked.clone()).map(drop),
         WatchStream::from_changes(partial.clone()).map(drop),
     );
-    changes
-        .map(move |()| FollowRequest { revision: *marked.borrow(), digest: 0, partial: partial.borrow().clone() })
-        .boxed()
+    changes.map(move |()| FollowRequest { revision: *marked.borrow(), digest: 0, partial: partial.borrow().clone() })
 }
 
 /// An older server answers with 403 or 404. A server with the stream never uses these codes.
