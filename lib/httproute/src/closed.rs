@@ -9,7 +9,7 @@ use crate::part::{Part, Route, Rule};
 /// each 64 bytes. With more, its paths get 500, and it gets an Event.
 #[doc(alias = "limit")]
 pub const PART_ENTRIES_MAX: usize = 1 << 16;
-/// Beyond this size, a closed part has one match instead of its own.
+/// Beyond this size, a closed part whose rules all have hosts gets one match instead of its own.
 const CLOSED_ENTRIES_MAX: usize = 1_024;
 
 impl Part {
@@ -28,7 +28,7 @@ impl Part {
         // The requests of a canary belong to its main Ingress.
         self.routes.retain(|route| !route.rules.is_empty() && self.policy.canary.is_none());
         (self.policy, self.auth_target, self.backend_tls) = Default::default();
-        if self.entries() > CLOSED_ENTRIES_MAX {
+        if self.entries() > if self.routes.iter().any(is_hostless) { PART_ENTRIES_MAX } else { CLOSED_ENTRIES_MAX } {
             return self.close_hosts();
         }
         for route in &mut self.routes {
@@ -40,23 +40,32 @@ impl Part {
         }
     }
 
-    /// Replaces the rules of a closed part by one for the common start of all paths, on all its
-    /// hosts. Only the exact paths of other parts take precedence. All namespaces share the empty
-    /// hostname, so there it ranks as a prefix, unless the part is restricted.
+    /// Replaces the rules of a closed part by one for the common start of the paths on its hosts,
+    /// and one for those without a host. They outrank the rules of their own namespace. Those of
+    /// other namespaces win if they are exact, or without a host if they are more specific.
     pub fn close_hosts(&mut self) {
-        let routes = std::mem::take(&mut self.routes);
-        let starts = routes.iter().flat_map(|route| &route.rules).flat_map(|rule| {
-            rule.matches.iter().map(Match::path_start).chain(rule.matches.is_empty().then(String::new))
-        });
-        let common = starts.reduce(|a, b| a.chars().zip(b.chars()).map_while(|(a, b)| (a == b).then_some(a)).collect());
-        let hostnames: BTreeSet<String> = routes.iter().flat_map(|route| route.hostnames.clone()).collect();
-        let outranks = self.is_restricted || !hostnames.contains("");
-        let rules =
-            vec![Rule { matches: vec![Match::of_start(&common.unwrap_or_default(), outranks)], ..Rule::default() }];
-        let hostnames = hostnames.into_iter().collect();
-        // All routes of a part have the same listeners.
-        self.routes.extend(routes.into_iter().next().map(|first| Route { hostnames, rules, ..first }));
+        let (hostless, named) = std::mem::take(&mut self.routes).into_iter().partition(is_hostless);
+        self.routes.extend([named, hostless].into_iter().filter_map(merge));
+        self.is_merged = true;
     }
+}
+
+/// All namespaces share the empty hostname.
+fn is_hostless(route: &Route) -> bool {
+    route.hostnames.iter().any(String::is_empty)
+}
+
+fn merge(routes: Vec<Route>) -> Option<Route> {
+    let starts = routes
+        .iter()
+        .flat_map(|route| &route.rules)
+        .flat_map(|rule| rule.matches.iter().map(Match::path_start).chain(rule.matches.is_empty().then(String::new)));
+    let common = starts.reduce(|a, b| a.chars().zip(b.chars()).map_while(|(a, b)| (a == b).then_some(a)).collect())?;
+    let hostnames: BTreeSet<String> = routes.iter().flat_map(|route| route.hostnames.clone()).collect();
+    // All routes of a part have the same listeners.
+    let first = routes.into_iter().next()?;
+    let rules = vec![Rule { matches: vec![Match::of_start(&common, !is_hostless(&first))], ..Rule::default() }];
+    Some(Route { hostnames: hostnames.into_iter().collect(), rules, ..first })
 }
 
 /// Text with which all matches of an anchored regular expression begin, apart from its case.

@@ -33,9 +33,10 @@ const CONDITION_STEPS: usize = 4;
 const START_BYTES_MAX: usize = 63;
 
 const REGEX: &str = "RegularExpression";
-/// Path types for a regular expression that is not compiled: only its literal start must match.
+/// A path type for a regular expression that is not compiled: only its literal start must match.
 const REGEX_START: &str = "RegularExpressionStart";
-const PREFIX_REGEX_START: &str = "PrefixRegularExpressionStart";
+/// The same for [`PREFIX_REGEX`], as the path's name: older proxies skip unknown types.
+const START: &str = "start";
 /// A type for headers and query parameters: any value.
 const PRESENT: &str = "Present";
 /// A path type: a regular expression for the start of the path, in any case, as in ingress-nginx.
@@ -67,7 +68,7 @@ pub struct Match {
 pub struct ValueMatch {
     /// `Exact` or `RegularExpression`, and for paths `PathPrefix`.
     pub r#type: String,
-    /// Empty for the path.
+    /// Empty for the path, except in a closed part.
     pub name: String,
     /// A regular expression must match the whole value.
     pub value: String,
@@ -140,7 +141,7 @@ impl Match {
     }
 
     pub(crate) fn of_start(start: &str, outranks_prefixes: bool) -> Self {
-        Self::of_path(if outranks_prefixes { ALL_PATHS } else { PREFIX_REGEX_START }, start)
+        Self::of_path(if outranks_prefixes { ALL_PATHS } else { PREFIX_REGEX }, start).without_regexes()
     }
 
     /// A match with the same precedence that accepts at least the same requests.
@@ -149,11 +150,11 @@ impl Match {
         if let Some(path) = &mut wider.path {
             if path.value.len() > PATH_BYTES_MAX {
                 path.value = literal_start(&path.value).chars().take(PATH_BYTES_MAX).collect();
-                PREFIX_REGEX_START.clone_into(&mut path.r#type);
+                PREFIX_REGEX.clone_into(&mut path.r#type);
             }
             match path.r#type.as_str() {
                 REGEX => REGEX_START.clone_into(&mut path.r#type),
-                PREFIX_REGEX => PREFIX_REGEX_START.clone_into(&mut path.r#type),
+                PREFIX_REGEX => (path.name, path.value) = (START.to_owned(), padded_start(&path.value)),
                 _ => {}
             }
         }
@@ -200,9 +201,16 @@ impl Match {
     /// The number of its regular expressions.
     #[must_use]
     pub fn regexes(&self) -> usize {
-        let values = self.path.iter().chain(&self.headers).chain(&self.query_params);
+        let path = self.path.iter().filter(|path| path.r#type != PREFIX_REGEX || path.name != START);
+        let values = path.chain(&self.headers).chain(&self.query_params);
         values.filter(|value| value.r#type.ends_with(REGEX)).count()
     }
+}
+
+/// A regular expression for the literal start of `pattern`, with the same rank among prefixes.
+fn padded_start(pattern: &str) -> String {
+    let (start, rank) = (literal_start(pattern), |text: &str| text.trim_end_matches('/').len());
+    std::iter::repeat_n('^', rank(pattern) - rank(start)).chain(start.chars()).take(PATH_BYTES_MAX).collect()
 }
 
 const WHOLE_VALUE: Options = Options { anchor: Anchor::Both, ..Options::new(REGEX_BYTES_MAX) };
@@ -239,7 +247,9 @@ impl Pattern {
             STRING_PREFIX => Ok(Self::StringPrefix(normal()?)),
             ALL_PATHS => Ok(Self::Start(path.value.clone(), (2, usize::MAX))),
             REGEX_START => Ok(Self::Start(literal_start(&path.value).to_owned(), (2, path.value.len()))),
-            PREFIX_REGEX_START => Ok(Self::Start(literal_start(&path.value).to_owned(), (1, prefix_len))),
+            PREFIX_REGEX if path.name == START => {
+                Ok(Self::Start(literal_start(&path.value).to_owned(), (1, prefix_len)))
+            }
             LAST_SEGMENT => Ok(Self::Suffix(normal()?)),
             PREFIX_REGEX => Ok(Self::PrefixRegex(regex(&path.value, PATH_PREFIX, budget)?, prefix_len)),
             other => Self::new(other, &path.value, WHOLE_ASCII, budget),

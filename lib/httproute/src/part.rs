@@ -66,9 +66,12 @@ pub struct Part {
     /// The policy for the requests of all its rules.
     #[serde(skip_serializing_if = "is_default")]
     pub policy: Policy,
-    /// Whether its Ingress keeps some clients out. Then no other rule may get its requests.
+    /// Whether its Ingress keeps some clients out. Older proxies close only such parts.
     #[serde(skip_serializing_if = "is_default")]
     pub is_restricted: bool,
+    /// Whether its rules come from [`Part::close_hosts`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_merged: bool,
     /// The server of `policy.external_auth`, if it is a Service.
     #[serde(skip_serializing_if = "is_default")]
     pub auth_target: Option<Target>,

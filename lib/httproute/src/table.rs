@@ -60,6 +60,8 @@ struct Host<T> {
     /// By [`Entry::key`].
     indexed: HashMap<String, Vec<Entry<T>>>,
     others: Vec<Entry<T>>,
+    /// The entries of merged parts once more, by namespace.
+    merged: HashMap<String, Vec<Entry<T>>>,
     /// The namespaces of the entries, except canaries, and their number of lists.
     owners: Vec<(String, usize)>,
     canaries: usize,
@@ -114,8 +116,8 @@ impl<T> Table<T> {
         for ((listener, hostname, key), entries) in entries(&compiled) {
             let hosts = self.routes.entry(listener.clone()).or_default();
             let is_ingress = entries[0].is_ingress();
-            let empty =
-                || Host { indexed: HashMap::new(), others: Vec::new(), owners: Vec::new(), canaries: 0, is_ingress };
+            let (indexed, others, merged, owners) = Default::default();
+            let empty = || Host { indexed, others, merged, owners, canaries: 0, is_ingress };
             hosts.entry(hostname.to_owned()).or_insert_with(empty).insert(key, entries);
         }
         self.parts.insert(name.to_owned(), compiled);
@@ -306,6 +308,11 @@ impl<T> Host<T> {
             Some((_, count)) => *count += 1,
             None => self.owners.push((namespace.to_owned(), 1)),
         }
+        if entries[0].compiled.part.is_merged {
+            let merged = self.merged.entry(namespace.to_owned()).or_default();
+            merged.extend_from_slice(&entries);
+            merged.sort_by(|a, b| a.order().cmp(&b.order()));
+        }
         let list = match key {
             Some(key) => self.indexed.entry(key).or_default(),
             None => &mut self.others,
@@ -324,6 +331,9 @@ impl<T> Host<T> {
             *count > 0
         });
         let keeps = |held: &Entry<T>| !Arc::ptr_eq(&held.compiled, compiled);
+        if compiled.part.is_merged {
+            retain(&mut self.merged, compiled.part.namespace(), keeps);
+        }
         match key {
             Some(key) => retain(&mut self.indexed, &key, keeps),
             None => self.others.retain(keeps),
@@ -353,7 +363,11 @@ impl<T> Host<T> {
             }
         }
         let better = self.others.partition_point(|entry| indexed.is_none_or(|found| entry.order() < found.order()));
-        Ok(first(&self.others[..better], budget)?.or(indexed))
+        let found = first(&self.others[..better], budget)?.or(indexed);
+        // A merged rule stands for rules of any precedence. ACME challenges still pass.
+        let rival = found.filter(|it| !self.merged.is_empty() && !it.rule().is_exempt);
+        let merged = rival.and_then(|it| self.merged.get(it.compiled.part.namespace()));
+        Ok(first(merged.map_or(&[], Vec::as_slice), budget)?.or(found))
     }
 
     fn canary(&self, entry: &Entry<T>) -> Option<&Entry<T>> {

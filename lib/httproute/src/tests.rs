@@ -356,16 +356,6 @@ fn a_part_beyond_its_budget_keeps_its_paths_closed() {
     add(&mut table, (1, "large"), ["", ""], json!({"matches": matches}));
     assert!(table.get("large").unwrap().is_over_budget);
     assert_eq!(["GET /a/x", "GET /b x:1", "GET /b"].map(|it| winner(&table, "h", it)), ["500", "500", "open"]);
-
-    let matches: Value = (0..1_025).map(|it| json!({"path": path("PathPrefix", &format!("/a/{it}"))})).collect();
-    add(&mut table, (1, "large"), ["", ""], json!({"matches": matches}));
-    let mut part = table.get("large").unwrap().part.clone();
-    part.close();
-    assert_eq!(part.entries(), 1);
-    table.insert("large", Compiled::new(part, ()));
-    assert_eq!(["GET /a/7", "GET /b"].map(|it| winner(&table, "h", it)), ["500", "open"]);
-    add(&mut table, (2, "other"), ["", ""], json!({"matches": [{"path": path("PathPrefix", "/a/other")}]}));
-    assert_eq!(winner(&table, "h", "GET /a/other"), "other");
     assert_eq!(["^/a(/|$)", "/a|/b", r"/a\(|/b", "/ab*"].map(closed::literal_start), ["/a", "", "", "/a"]);
 }
 
@@ -375,5 +365,51 @@ fn the_budget_has_room_for_the_allowed_number_of_ordinary_paths() {
     for number in 0..500 {
         let path = format!(r"/api/v[0-9]+/customers-{number}/[\w-]{{1,36}}/orders/[^/]+(/|$)(.*)");
         Match::of_ingress(&path, "Prefix", &with_regex(), &mut budget).unwrap();
+    }
+}
+
+#[test]
+fn a_large_closed_part_keeps_its_requests_and_spares_other_namespaces() {
+    let mut table = gateway(&[""], false);
+    let one = |kind, value| json!({"matches": [{"path": path(kind, value)}]});
+    let matches: Value = (0..1_025).map(|it| json!({"path": path("Exact", &format!("/a/{it}/x"))})).collect();
+    add(&mut table, (0, "a/large"), ["", ""], json!({"matches": matches}));
+    add(&mut table, (1, "a/root"), ["", ""], one("PathPrefix", "/"));
+    add(&mut table, (1, "a/prefix"), ["", ""], one("PathPrefix", "/a/1"));
+    add(&mut table, (1, "a/exact"), ["", ""], one("Exact", "/a/2/x"));
+    add(&mut table, (1, "b/prefix"), ["", ""], one("PathPrefix", "/a/3"));
+    let winners = |table: &Table| ["/a/1/x", "/a/2/x", "/a/3", "/b"].map(|it| winner(table, "h", &format!("GET {it}")));
+    let mut part = table.get("a/large").unwrap().part.clone();
+    part.close();
+    table.insert("a/large", Compiled::new(part.clone(), ()));
+    assert_eq!(["GET /a/3/x", "GET /a/1"].map(|it| winner(&table, "h", it)), ["500", "a/prefix"]);
+
+    part.routes.push(Route {
+        hostnames: vec!["own".to_owned()],
+        rules: vec![Rule::default()],
+        ..part.routes[0].clone()
+    });
+    part.close_hosts();
+    assert_eq!(part.entries(), 2);
+    table.insert("a/large", Compiled::new(part, ()));
+    assert_eq!(winners(&table), ["500", "500", "b/prefix", "a/root"]);
+    assert_eq!(winner(&table, "own", "GET /b"), "500");
+    table.remove("a/large");
+    assert_eq!(winners(&table), ["a/prefix", "a/exact", "b/prefix", "a/root"]);
+}
+
+#[test]
+fn a_closed_ingress_path_keeps_its_rank_in_a_proxy_that_ignores_its_name() {
+    let closed = Match::of_ingress_unchecked("/a/[a-z]+", "Prefix", true, true).without_regexes();
+    assert_eq!((closed.regexes(), &closed.without_regexes()), (0, &closed));
+    let older = json!({"path": path("PrefixRegularExpression", closed.path())});
+    assert_eq!(json!(closed)["path"]["type"], older["path"]["type"]);
+    for one in [json!(closed), older] {
+        let mut table = gateway(&[""], false);
+        add(&mut table, (1, "a/ingress"), ["", "h"], json!({"matches": [one], "backends": []}));
+        add(&mut table, (0, "a/short-ingress"), ["", "h"], json!({"matches": ingress_path("/a/bcdef")}));
+        add(&mut table, (2, "a/long-ingress"), ["", "h"], json!({"matches": ingress_path("/a/bcdefgh")}));
+        let winners = ["GET /A/bcdef", "GET /a/bcdefgh", "GET /ab"].map(|it| winner(&table, "h", it));
+        assert_eq!(winners, ["500", "a/long-ingress", "404"]);
     }
 }

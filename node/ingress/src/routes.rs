@@ -18,6 +18,10 @@ const NAMESPACE_ROUTE_ENTRIES_MAX: u64 = 1 << 19;
 /// answer 500 and get an Event.
 #[doc(alias = "limit")]
 const PROXY_ROUTE_ENTRIES_MAX: u64 = 1 << 22;
+/// If the objects that answer 500 exceed the ingress proxy's entries too, the largest routes that
+/// have both more hostnames and more listeners than this are left out.
+#[doc(alias = "limit")]
+const MERGED_WIDTH_MAX: usize = 4;
 /// A compiled regular expression takes as much memory as this many entries.
 const HEAVY_ENTRIES: usize = 1_024;
 
@@ -102,15 +106,17 @@ impl Routes {
         Some(part)
     }
 
-    /// The part of a Secret, or its closed form. If there is no room even for that, only a
-    /// restricted Ingress stays, with two entries for each host.
+    /// The part of a Secret, or its closed form. If there is no room even for that, its rules are
+    /// merged.
     pub(crate) fn served(&self, name: &str) -> Option<Part> {
         let Some(mut closed) = self.closed_form(name) else { return self.parts.get(name).cloned() };
         let has_room = self.closed.refusal(&key(name, &closed)).is_none();
         if !has_room {
             closed.close_hosts();
         }
-        Some(closed).filter(|it| !it.routes.is_empty() && (has_room || it.is_restricted))
+        // Such entries are proportional to the size of the Secret, which the node holds anyway.
+        let is_narrow = |route: &Route| route.hostnames.len().min(route.listeners.len()) <= MERGED_WIDTH_MAX;
+        Some(closed).filter(|it| !it.routes.is_empty() && (has_room || it.routes.iter().all(is_narrow)))
     }
 
     /// Why the part of a Secret is not served.
@@ -232,5 +238,17 @@ mod tests {
         assert_eq!(routes.served(name).unwrap().routes[0].rules[0].matches[0].regexes(), 0);
         routes.set(name, part("a/web", "Exact", 1));
         assert!(routes.refusal(name).is_none());
+    }
+
+    #[test]
+    fn a_closed_part_without_room_is_merged() {
+        let mut routes = Routes { quota: Quota::new(1, 1), closed: Quota::new(1, 1), ..Routes::new() };
+        for (hosts, listeners, entries) in [(1, 1, Some(1)), (100, 2, Some(200)), (4, 5, Some(20)), (5, 5, None)] {
+            let mut part = part("a/web", "Exact", 2).unwrap();
+            part.routes[0].hostnames = (0..hosts).map(|it| format!("h{it}")).collect();
+            part.routes[0].listeners = vec![part.routes[0].listeners[0].clone(); listeners];
+            routes.set("httproute-1", Some(part));
+            assert_eq!(routes.served("httproute-1").map(|it| it.entries()), entries);
+        }
     }
 }
