@@ -19,6 +19,7 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
+mod backlog;
 mod client;
 mod codec;
 mod entry;
@@ -29,6 +30,7 @@ mod reader;
 mod replica;
 pub mod report;
 
+pub use backlog::{Backlog, pause_after};
 pub use client::{Client, Diverged, Sink, Transport, WAIT_MAX, Waited};
 pub use entry::{Key, hash};
 pub use object::{Streamed, host_ports, namespace_value};

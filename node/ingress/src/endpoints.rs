@@ -1,14 +1,48 @@
 //! The endpoints of backends, from EndpointSlices.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
 use k8s_openapi::api::discovery::v1::{EndpointConditions, EndpointSlice};
 use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
+use skep_fair::Turn;
 use skep_informer::{Index, Informer};
+use skep_netmodel::{ObjectName, Quota};
+use skep_netstream::Backlog;
 use skep_proxy::Ports;
+
+/// The endpoints of one Service in the ingress proxy, in equal shares for its used ports.
+/// Further ones get no requests, and the Service gets an Event.
+#[doc(alias = "limit")]
+pub(crate) const SERVICE_ENDPOINTS_MAX: usize = 1 << 16;
+/// The endpoints times used ports of one namespace in the ingress proxy, and eight times that for
+/// all. Beyond the limit, the largest Services keep 8 endpoints for each port, and get an Event.
+#[doc(alias = "limit")]
+const NAMESPACE_ENDPOINTS_MAX: u64 = 1 << 19;
+const REFUSED_PORT_ENDPOINTS: usize = 8;
+
+/// The Services that the parts of one process use, and those that it has yet to get.
+pub(crate) struct Backends {
+    /// The number of parts that use each port of a Service.
+    users: HashMap<String, BTreeMap<String, usize>>,
+    quota: Quota,
+    pub(crate) backlog: Backlog,
+    queued: HashSet<String>,
+    /// Whether the backlog may have a Service whose namespace does not pause.
+    pub(crate) has_work: bool,
+}
+
+/// The endpoints of a Service that fit into the proxy.
+pub(crate) struct Update {
+    pub(crate) ports: Ports,
+    /// The endpoints that were read for it.
+    pub(crate) entries: usize,
+    /// Why some are missing.
+    pub(crate) problem: Option<String>,
+}
 
 /// The EndpointSlices of all Services, by `namespace/name`.
 pub(crate) struct Endpoints {
@@ -54,20 +88,84 @@ impl Endpoints {
         std::mem::take(&mut self.changed.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    pub(crate) fn ports(&self, service: &str) -> Ports {
-        ports(&self.slices.get(service))
+    /// Sorted, so that all proxies leave out the same endpoints.
+    pub(crate) fn slices(&self, service: &str) -> Vec<Arc<EndpointSlice>> {
+        let mut slices = self.slices.get(service);
+        slices.sort_unstable_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
+        slices
     }
 }
 
-fn ports(slices: &[Arc<EndpointSlice>]) -> Ports {
-    let mut by_name = BTreeMap::<&str, Vec<_>>::new();
-    for slice in slices {
-        for port in slice.ports.iter().flatten() {
-            let Some(Ok(number)) = port.port.map(u16::try_from) else { continue };
-            by_name.entry(port.name.as_deref().unwrap_or_default()).or_default().push((&**slice, number));
+impl Backends {
+    pub(crate) fn new() -> Self {
+        let (users, backlog, queued, has_work) = Default::default();
+        let quota = Quota::new(NAMESPACE_ENDPOINTS_MAX, NAMESPACE_ENDPOINTS_MAX * 8);
+        Self { users, quota, backlog, queued, has_work }
+    }
+
+    /// Adds a user of a port. Returns whether it is the first.
+    pub(crate) fn acquire(&mut self, service: &str, port: &str) -> bool {
+        let users = self.users.entry(service.to_owned()).or_default().entry(port.to_owned()).or_default();
+        *users += 1;
+        *users == 1
+    }
+
+    pub(crate) fn release(&mut self, service: &str, port: String) {
+        let Some(ports) = self.users.get_mut(service) else { return };
+        match ports.remove(&port) {
+            Some(users @ 2..) => _ = ports.insert(port, users - 1),
+            _ => self.push(service),
         }
     }
-    by_name.into_iter().map(|(name, slices)| (name.to_owned(), usable(&slices))).collect()
+
+    /// Queues a Service, if the process has it or needs it.
+    pub(crate) fn push(&mut self, service: &str) {
+        if self.users.contains_key(service) && self.queued.insert(service.to_owned()) {
+            self.backlog.push(object_name(service));
+            self.has_work = true;
+        }
+    }
+
+    /// The Service whose turn it is.
+    pub(crate) fn pop(&mut self, now: Instant) -> Option<(Turn, String)> {
+        let next = self.backlog.pop(now).map(|(turn, it)| (turn, format!("{}/{}", it.namespace, it.name)));
+        self.has_work = next.is_some();
+        next.inspect(|(_, service)| _ = self.queued.remove(service))
+    }
+
+    /// Computes the used ports of a Service, and queues those that gain or lose room by that.
+    pub(crate) fn update(&mut self, service: &str, slices: &[Arc<EndpointSlice>]) -> Update {
+        if self.users.get(service).is_some_and(BTreeMap::is_empty) {
+            self.users.remove(service);
+        }
+        let (used, mut by_name) = (self.users.get(service), BTreeMap::<&str, (usize, Vec<_>)>::new());
+        for (slice, port) in slices.iter().flat_map(|it| it.ports.iter().flatten().map(move |port| (&**it, port))) {
+            let name = port.name.as_deref().unwrap_or_default();
+            let number = port.port.filter(|_| used.is_some_and(|used| used.contains_key(name)));
+            let Some(Ok(number)) = number.map(u16::try_from) else { continue };
+            let (len, slices) = by_name.entry(name).or_default();
+            *len += slice.endpoints.as_ref().map_or(0, Vec::len);
+            slices.push((slice, number));
+        }
+        let size = |share: usize| by_name.values().map(|(len, _)| share.min(*len)).sum::<usize>();
+        let (key, share) = (object_name(service), SERVICE_ENDPOINTS_MAX / by_name.len().max(1));
+        for other in self.quota.set(&key, size(share) as u64) {
+            self.push(&format!("{}/{}", other.namespace, other.name));
+        }
+        let refusal = self.quota.refusal(&key);
+        let share = refusal.map_or(share, |_| share.min(REFUSED_PORT_ENDPOINTS));
+        let problem = (size(share) < size(usize::MAX)).then(|| {
+            let why = refusal.map_or_else(|| format!("the limit is {SERVICE_ENDPOINTS_MAX}"), |it| it.to_string());
+            format!("for its endpoints times ports, {why}; the ingress proxy uses {share} endpoints of each port")
+        });
+        let ports = by_name.iter().map(|(name, (_, slices))| ((*name).to_owned(), usable(slices, share))).collect();
+        Update { ports, entries: size(share), problem }
+    }
+}
+
+pub(crate) fn object_name(service: &str) -> ObjectName {
+    let (namespace, name) = service.split_once('/').unwrap_or_default();
+    ObjectName::new(namespace, name)
 }
 
 fn service(slice: &EndpointSlice) -> Vec<String> {
@@ -77,16 +175,15 @@ fn service(slice: &EndpointSlice) -> Vec<String> {
 
 /// The ready endpoints, or else the terminating ones that still serve. For a dual-stack Service
 /// only IPv4 is used, since the IPv6 endpoints are the same pods.
-fn usable(slices: &[(&EndpointSlice, u16)]) -> Vec<SocketAddr> {
+fn usable(slices: &[(&EndpointSlice, u16)], read_max: usize) -> Vec<SocketAddr> {
     let mut all = Vec::new();
-    for &(slice, number) in slices {
-        for endpoint in slice.endpoints.iter().flatten() {
-            let Some(ip) = endpoint.addresses.first().and_then(|text| text.parse::<IpAddr>().ok()) else { continue };
-            let EndpointConditions { ready, serving, .. } = endpoint.conditions.clone().unwrap_or_default();
-            let is_ready = ready != Some(false);
-            if slice.address_type != "FQDN" && (is_ready || serving == Some(true)) {
-                all.push(((!is_ready, ip.is_ipv6()), SocketAddr::new(ip, number)));
-            }
+    let endpoints = slices.iter().flat_map(|port| port.0.endpoints.iter().flatten().map(move |it| (*port, it)));
+    for ((slice, number), endpoint) in endpoints.take(read_max) {
+        let Some(ip) = endpoint.addresses.first().and_then(|text| text.parse::<IpAddr>().ok()) else { continue };
+        let EndpointConditions { ready, serving, .. } = endpoint.conditions.clone().unwrap_or_default();
+        let is_ready = ready != Some(false);
+        if slice.address_type != "FQDN" && (is_ready || serving == Some(true)) {
+            all.push(((!is_ready, ip.is_ipv6()), SocketAddr::new(ip, number)));
         }
     }
     all.sort_unstable();
@@ -110,9 +207,58 @@ mod tests {
             from_value(json!({"addressType": "IPv4", "endpoints": endpoints, "ports": ports})).unwrap()
         };
         let slices = [slice("10.0.0.1", true, true), slice("10.0.0.2", false, true), slice("10.0.0.3", false, false)];
-        let found = |slices, port: &str| format!("{:?}", ports(slices).remove(port).unwrap_or_default());
+        let found = |slices, port: &str| {
+            let mut backends = Backends::new();
+            backends.acquire("a/web", port);
+            format!("{:?}", Vec::from_iter(backends.update("a/web", slices).ports.into_values().flatten()))
+        };
         assert_eq!(found(&slices[..], "http"), "[10.0.0.1:80]");
         assert_eq!(found(&slices[1..], "http"), "[10.0.0.2:80]");
         assert_eq!([found(&slices[2..], "http"), found(&slices[..], "")], ["[]", "[]"]);
+    }
+
+    /// Uses the first `used` of 100 ports.
+    fn add(backends: &mut Backends, service: &str, used: usize, endpoints: usize) -> Update {
+        let endpoints = (0..endpoints).map(|it| json!({"addresses": [format!("10.0.{}.{}", it / 256, it % 256)]}));
+        let ports = Vec::from_iter((1..=100).map(|it| json!({"name": format!("p{it}"), "port": it})));
+        let slice = json!({"addressType": "IPv4", "endpoints": Vec::from_iter(endpoints), "ports": ports});
+        (1..=used).for_each(|it| _ = backends.acquire(service, &format!("p{it}")));
+        backends.update(service, &[from_value(slice).unwrap()])
+    }
+
+    fn drain(backends: &mut Backends) -> Vec<String> {
+        let next = || {
+            let (turn, service) = backends.pop(Instant::now())?;
+            backends.backlog.finish(turn, 1, std::time::Duration::ZERO, Instant::now());
+            Some(service)
+        };
+        std::iter::from_fn(next).collect()
+    }
+
+    #[test]
+    fn a_service_and_a_namespace_have_budgets_of_endpoints() {
+        let sent = |update: Update| (update.ports.values().flatten().count(), update.problem.is_some());
+        assert_eq!(sent(add(&mut Backends::new(), "a/web", 100, 655)), (65_500, false));
+        assert_eq!(sent(add(&mut Backends::new(), "a/web", 100, 656)), (65_500, true));
+
+        let mut backends = Backends { quota: Quota::new(40, 100), ..Backends::new() };
+        for (service, ports, endpoints) in [("a/large", 2, 20), ("b/large", 2, 20), ("a/small", 1, 1)] {
+            assert_eq!(sent(add(&mut backends, service, ports, endpoints)), (ports * endpoints, false));
+        }
+        assert_eq!(drain(&mut backends), ["a/large"]);
+        assert_eq!(sent(add(&mut backends, "a/large", 0, 20)), (2 * REFUSED_PORT_ENDPOINTS, true));
+        backends.release("a/small", "p1".to_owned());
+        assert_eq!(sent(add(&mut backends, "a/small", 0, 1)), (0, false));
+        assert_eq!(drain(&mut backends), ["a/small", "a/large"]);
+        assert_eq!((sent(add(&mut backends, "a/large", 0, 20)), backends.users.len()), ((40, false), 2));
+    }
+
+    #[test]
+    fn namespaces_take_turns_with_the_services_that_routes_use() {
+        let (mut backends, used) = (Backends::new(), ["a/1", "a/2", "a/3", "a/1", "b/1"]);
+        assert_eq!(used.map(|service| backends.acquire(service, "")), [true, true, true, false, true]);
+        used.into_iter().chain(["c/unused"]).for_each(|service| backends.push(service));
+        assert_eq!(drain(&mut backends), ["a/1", "b/1", "a/2", "a/3"]);
+        assert!(!backends.has_work);
     }
 }

@@ -4,11 +4,11 @@ use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
-use k8s_openapi::api::core::v1::{Node, Secret};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, Secret};
 use kube::api::{Patch, PatchParams};
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{Config, Event, watcher};
@@ -20,13 +20,13 @@ use skep_informer::{EventType, Recorder};
 use skep_netmodel::ObjectName;
 use skep_netstream::v1::Kind;
 use skep_netstream::{Item, Mark, Replica};
-use skep_proxy::{Input, Options, Ports, Process, SetAside};
+use skep_proxy::{Input, Options, Process, SetAside};
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
 use crate::Role;
 use crate::addresses::{self, Addresses};
-use crate::endpoints::Endpoints;
+use crate::endpoints::{Backends, Endpoints, SERVICE_ENDPOINTS_MAX, Update, object_name};
 use crate::metrics::Metrics;
 use crate::routes::{Routes, Skipped};
 
@@ -36,6 +36,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The events that are read before the next part is sent, so that a backlog is in the fair queue.
 const EVENTS_PER_TURN: usize = 64;
+/// After sending endpoints for this long, the feeder reads new changes and sends a part.
+const ENDPOINTS_TURN: Duration = Duration::from_millis(10);
 
 pub(crate) struct Feeder<'a> {
     name: &'a str,
@@ -61,10 +63,11 @@ pub(crate) struct Feeder<'a> {
 /// A process, and what it has got.
 struct Running {
     process: Process,
-    /// The Services of each part.
-    parts: HashMap<String, BTreeSet<String>>,
-    /// The number of parts that use each Service.
-    services: HashMap<String, usize>,
+    /// The Services of each part, with their ports.
+    parts: HashMap<String, BTreeSet<(String, String)>>,
+    backends: Backends,
+    /// The endpoints that are sent ahead of a part. Its further Services wait in the backlog.
+    ahead_max: usize,
     /// The parts that have listeners.
     listening: BTreeSet<String>,
     /// Whether listeners have changed since the sockets were last opened.
@@ -107,7 +110,8 @@ impl<'a> Feeder<'a> {
         let (mut mark, mut has_endpoints, mut has_failed, mut reported) = (None, false, false, self.report.clone());
         loop {
             let (mut is_tick, mut failure) = (false, None);
-            let has_work = self.running.is_some() && !self.queue.is_empty();
+            let has_work = self.running.as_ref().is_some_and(|it| it.backends.has_work || !self.queue.is_empty());
+            let resumes_at = self.running.as_ref().and_then(|it| it.backends.backlog.resumes_at());
             tokio::select! {
                 Some(first) = events.next() => {
                     let ready = std::iter::from_fn(|| events.next().now_or_never()?).take(EVENTS_PER_TURN);
@@ -121,6 +125,7 @@ impl<'a> Feeder<'a> {
                 _ = tick.tick() => (is_tick, has_failed) = (true, false),
                 Some(error) = async { Some(self.running.as_mut()?.process.exited().await) } => failure = Some(error),
                 () = tokio::task::yield_now(), if has_work => {}
+                () = sleep_until(resumes_at.unwrap_or_else(Instant::now).into()), if resumes_at.is_some() => {}
             }
             if !self.is_listed || !has_endpoints {
                 continue;
@@ -135,7 +140,10 @@ impl<'a> Feeder<'a> {
                 (items, mark, has_endpoints) = (reader.items(), None, false);
                 self.replace(&error).await;
             }
-            mark.take_if(|_| self.running.is_some()).into_iter().for_each(Mark::done);
+            if let Some(Running { backends, .. }) = &mut self.running {
+                mark.take().into_iter().for_each(|mark| backends.backlog.end(mark));
+                backends.backlog.mark();
+            }
             if self.report != reported && !has_failed {
                 match self.patch_node().await {
                     Ok(()) => reported.clone_from(&self.report),
@@ -189,8 +197,8 @@ impl<'a> Feeder<'a> {
         }
     }
 
-    /// Starts a process if there is none. Then sends all endpoints and addresses that have changed,
-    /// and the next part, and waits until they are in effect.
+    /// Starts a process if there is none. Then sends the addresses that have changed, the next
+    /// endpoints and the next part, and waits until they are in effect.
     async fn apply(&mut self, is_tick: bool) -> io::Result<()> {
         if self.running.is_none() {
             self.start().await?;
@@ -217,8 +225,17 @@ impl<'a> Feeder<'a> {
     /// Starts a process with all parts. It takes over at its first sync.
     async fn start(&mut self) -> io::Result<()> {
         let (process, metrics) = (Process::start(self.options).await?, Metrics::new());
-        let (parts, services, listening) = Default::default();
-        let running = Running { process, parts, services, listening, must_sync: true, is_synced: false, metrics };
+        let ((parts, listening), backends) = (Default::default(), Backends::new());
+        let running = Running {
+            process,
+            parts,
+            backends,
+            ahead_max: usize::MAX,
+            listening,
+            must_sync: true,
+            is_synced: false,
+            metrics,
+        };
         // A process that fails at once says nothing about a part.
         self.running.insert(running).process.flush().await?;
         (self.changed, self.queue) = Default::default();
@@ -231,28 +248,35 @@ impl<'a> Feeder<'a> {
         for name in self.changed.clone() {
             self.send_part(&name).await?;
         }
+        self.running.iter_mut().for_each(|running| running.ahead_max = SERVICE_ENDPOINTS_MAX);
         Ok(())
     }
 
     async fn send_endpoints(&mut self) -> io::Result<()> {
-        let Some(Running { process, services, .. }) = &mut self.running else { return Ok(()) };
-        let mut changes = Vec::from_iter(self.addresses.take_changed());
-        for service in self.endpoints.take_changed().into_iter().filter(|service| services.contains_key(service)) {
-            changes.push(Input::Endpoints(service.clone(), self.endpoints.ports(&service)));
+        let Some(running) = &mut self.running else { return Ok(()) };
+        let addresses = Vec::from_iter(self.addresses.take_changed());
+        if !addresses.is_empty() {
+            for change in addresses {
+                running.process.apply(change).await?;
+            }
+            running.process.flush().await?;
         }
-        if changes.is_empty() {
-            return Ok(());
+        self.endpoints.take_changed().iter().for_each(|service| running.backends.push(service));
+        let first = Instant::now();
+        while first.elapsed() < ENDPOINTS_TURN {
+            let began = Instant::now();
+            let Some((turn, service)) = running.backends.pop(began) else { break };
+            let entries = running.set_endpoints(&service, &self.endpoints, self.recorder).await?;
+            running.process.flush().await?;
+            running.backends.backlog.finish(turn, entries as u64, began.elapsed(), Instant::now());
         }
-        for change in changes {
-            process.apply(change).await?;
-        }
-        process.flush().await.map(drop)
+        Ok(())
     }
 
     /// Each part has the process's timeout to itself, so a failure has one suspect.
     async fn send_part(&mut self, name: &str) -> io::Result<()> {
         let Some(running) = &mut self.running else { return Ok(()) };
-        let sent = running.set_part(name, self.routes.served(name), &self.endpoints).await;
+        let sent = running.set_part(name, self.routes.served(name), &self.endpoints, self.recorder).await;
         let why = match &sent {
             Ok(why) => {
                 self.suspects.remove(name);
@@ -293,16 +317,19 @@ impl Running {
         name: &str,
         part: Option<Part>,
         endpoints: &Endpoints,
+        recorder: &Recorder,
     ) -> io::Result<Option<SetAside>> {
         let listens = part.as_ref().is_some_and(|part| !part.listeners.is_empty());
         self.must_sync |= self.listening.remove(name) || listens;
         self.listening.extend(listens.then(|| name.to_owned()));
-        let used: BTreeSet<String> = part.iter().flat_map(|part| part.targets()).map(|it| it.service.clone()).collect();
-        for service in &used {
-            let users = self.services.entry(service.clone()).or_default();
-            *users += 1;
-            if *users == 1 {
-                self.process.apply(Input::Endpoints(service.clone(), endpoints.ports(service))).await?;
+        let used =
+            BTreeSet::from_iter(part.iter().flat_map(Part::targets).map(|it| (it.service.clone(), it.port.clone())));
+        let new = used.iter().filter_map(|(service, port)| self.backends.acquire(service, port).then_some(service));
+        let mut sent = 0;
+        for service in BTreeSet::from_iter(new) {
+            match sent < self.ahead_max {
+                true => sent += self.set_endpoints(service, endpoints, recorder).await?,
+                false => self.backends.push(service),
             }
         }
 
@@ -311,15 +338,21 @@ impl Running {
             None => self.parts.remove(name).inspect(|_| self.metrics.remove(name)),
         };
         self.process.apply(Input::Part(name.to_owned(), part.map(Box::new))).await?;
-        for service in former.into_iter().flatten() {
-            let users = self.services.entry(service.clone()).or_insert(1);
-            *users -= 1;
-            if *users == 0 {
-                self.services.remove(&service);
-                self.process.apply(Input::Endpoints(service, Ports::new())).await?;
-            }
-        }
+        former.into_iter().flatten().for_each(|(service, port)| self.backends.release(&service, port));
         self.process.flush().await
+    }
+
+    /// Returns the number of entries.
+    async fn set_endpoints(&mut self, service: &str, endpoints: &Endpoints, recorder: &Recorder) -> io::Result<usize> {
+        let Update { ports, entries, problem } = self.backends.update(service, &endpoints.slices(service));
+        if let Some(message) = problem {
+            let ObjectName { namespace, name } = object_name(service);
+            let [api_version, kind, namespace, name] =
+                ["v1".to_owned(), "Service".to_owned(), namespace, name].map(Some);
+            let object = ObjectReference { api_version, kind, namespace, name, ..Default::default() };
+            recorder.event(EventType::Warning, object, "LimitExceeded", message);
+        }
+        self.process.apply(Input::Endpoints(service.to_owned(), ports)).await.map(|()| entries)
     }
 }
 

@@ -17,12 +17,13 @@ use futures::{FutureExt as _, StreamExt as _};
 use rand::seq::IndexedRandom as _;
 use skep_bpf::{BackendKey, Drift, Location};
 use skep_netmodel::{Backend, BackendState, Ejection, ObjectName};
+use skep_netstream::pause_after;
 use skep_telemetry::{Component, Counter, Family, Labels};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::services::{ServiceTables, pause_after};
+use crate::services::ServiceTables;
 
 /// The timeout of a probe, and the time after which other backends are probed for comparison.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);

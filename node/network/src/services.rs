@@ -1,6 +1,5 @@
 //! Writes the kernel's service tables, from Services and EndpointSlices.
 
-mod backlog;
 mod tables;
 mod tracker;
 
@@ -23,7 +22,6 @@ use skep_telemetry::{Buckets, Component, Histogram};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::backlog::pause_after;
 pub(crate) use self::tables::ServiceTables;
 pub(crate) use self::tracker::Input;
 use self::tracker::{ServiceTracker, TableUpdate};

@@ -13,9 +13,8 @@ use kube::runtime::watcher::Event;
 use skep_netmodel::{
     Change, HealthCheck, HostPorts, Model, NodeIdentity, ObjectName, Outcome, PortName, Problem, ServiceSpec,
 };
-use skep_netstream::Mark;
+use skep_netstream::{Backlog, Mark};
 
-use super::backlog::Backlog;
 use crate::inputs::Listing;
 
 /// The annotation that says when the change behind this version of an EndpointSlice happened.
@@ -93,7 +92,7 @@ impl ServiceTracker {
             unwritten: HashMap::new(),
             started: Timestamp::now(),
             computed: Vec::new(),
-            backlog: Backlog::new(),
+            backlog: Backlog::default(),
         }
     }
 

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use skep_clock::InstantExt as _;
 use skep_fair::{FairQueue, Turn};
 use skep_netmodel::ObjectName;
-use skep_netstream::Mark;
+
+use crate::Mark;
 
 /// After a node has written a Service with this many table entries, the other changes of its
 /// namespace wait three times as long as that took, and at most 3 seconds.
@@ -15,7 +16,8 @@ const LARGE_SERVICE_ENTRIES: u64 = 4_096;
 /// Well below the time for which pods wait for nodes.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 
-pub(super) struct Backlog {
+/// The Services that a reader has yet to write. Namespaces take turns.
+pub struct Backlog {
     queue: FairQueue<ObjectName>,
     /// For each namespace, the numbers of the updates that its queued Services came in.
     waiting: BTreeMap<String, VecDeque<u64>>,
@@ -28,34 +30,38 @@ pub(super) struct Backlog {
 }
 
 /// The pause after work that others could not interrupt, so that most of them meet none.
-pub(crate) fn pause_after(cost: Duration) -> Duration {
+pub fn pause_after(cost: Duration) -> Duration {
     cost.saturating_mul(3).min(PAUSE_MAX)
 }
 
-impl Backlog {
-    pub(super) fn new() -> Self {
+impl Default for Backlog {
+    fn default() -> Self {
         let (waiting, paused, updates, marks) = Default::default();
         Self { queue: FairQueue::new(1), waiting, paused, updates, marks }
     }
+}
 
-    pub(super) fn is_empty(&self) -> bool {
+impl Backlog {
+    /// Whether no Service waits.
+    pub fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
 
-    pub(super) fn push(&mut self, service: ObjectName) {
+    /// Adds a Service of the current update. The caller avoids duplicates.
+    pub fn push(&mut self, service: ObjectName) {
         self.waiting.entry(service.namespace.clone()).or_default().push_back(self.updates);
         self.queue.push(&service.namespace.clone(), service);
     }
 
     /// Records the end of an update.
-    pub(super) fn end(&mut self, mark: Mark) {
+    pub fn end(&mut self, mark: Mark) {
         self.marks.truncate(1);
         self.marks.push_back((self.updates, mark));
         self.updates += 1;
     }
 
     /// The Service whose turn it is.
-    pub(super) fn pop(&mut self, now: Instant) -> Option<(Turn, ObjectName)> {
+    pub fn pop(&mut self, now: Instant) -> Option<(Turn, ObjectName)> {
         let ended = self.paused.extract_if(.., |(until, ..)| *until <= now);
         ended.for_each(|(_, turn, cost)| self.queue.finish(turn, cost));
         let (turn, service) = self.queue.pop()?;
@@ -66,7 +72,7 @@ impl Backlog {
     }
 
     /// Ends a turn that took `cost` for `entries`.
-    pub(super) fn finish(&mut self, turn: Turn, entries: u64, cost: Duration, now: Instant) {
+    pub fn finish(&mut self, turn: Turn, entries: u64, cost: Duration, now: Instant) {
         match entries < LARGE_SERVICE_ENTRIES {
             true => self.queue.finish(turn, cost),
             false => self.paused.push((now.plus(pause_after(cost)), turn, cost)),
@@ -74,12 +80,12 @@ impl Backlog {
     }
 
     /// When the next pause ends.
-    pub(super) fn resumes_at(&self) -> Option<Instant> {
+    pub fn resumes_at(&self) -> Option<Instant> {
         self.paused.iter().map(|(until, ..)| *until).min()
     }
 
     /// Marks the updates as far as they are written. All Services that were popped must be.
-    pub(super) fn mark(&mut self) {
+    pub fn mark(&mut self) {
         let oldest = self.waiting.values().filter_map(VecDeque::front).min();
         while let Some((_, mark)) = self.marks.pop_front_if(|(number, _)| oldest.is_none_or(|it| *number < *it)) {
             mark.done();
@@ -91,14 +97,14 @@ impl Backlog {
 #[cfg(test)]
 mod tests {
     use futures::{FutureExt as _, StreamExt as _};
-    use skep_netstream::v1::{Commit, Kind, Partial};
-    use skep_netstream::{Item, Replica, Sink as _, hash};
 
     use super::*;
+    use crate::v1::{Commit, Kind, Partial};
+    use crate::{Item, Replica, Sink as _, hash};
 
     #[test]
     fn large_services_delay_neither_the_writes_nor_the_acknowledgement_of_another_namespace() {
-        let (mut backlog, replica, start) = (Backlog::new(), Replica::new("here"), Instant::now());
+        let (mut backlog, replica, start) = (Backlog::default(), Replica::new("here"), Instant::now());
         for (namespace, name) in [("large", "a"), ("large", "b"), ("small", "c"), ("small", "d")] {
             backlog.push(ObjectName::new(namespace, name));
         }
