@@ -2,23 +2,26 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::OnceLock;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Mutex, OnceLock};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use http::header::{HOST, USER_AGENT};
 use http::request::Parts;
 use jiff::Timestamp;
 use serde::Serialize;
+use skep_fair::FairQueue;
 use skep_telemetry::{LogFile, LogFileOptions};
 
 use crate::confine::LOG_DIR;
 use crate::connection::Connection;
+use crate::state::lock;
 
-/// Lines of an ingress proxy's access log that wait for the disk. Further ones are dropped and
-/// counted.
+/// Lines of one namespace that wait for the disk in an ingress proxy's access log, or 128 while all
+/// namespaces together have twice as many. Further ones are dropped and counted.
 #[doc(alias = "limit")]
-const QUEUE_LEN_MAX: usize = 16_384;
+const NAMESPACE_LINES_MAX: usize = 16_384;
+const RESERVED_LINES: usize = 128;
 const FILE_SIZE_MAX_MB: u64 = 100;
 const OLD_FILES_MAX: usize = 4;
 const FIELD_BYTES_MAX: usize = 512;
@@ -27,7 +30,10 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Its thread starts with the first line.
 #[derive(Default)]
-pub(crate) struct AccessLog(OnceLock<SyncSender<Box<Record>>>);
+pub(crate) struct AccessLog {
+    queue: Mutex<FairQueue<Box<Record>>>,
+    writer: OnceLock<Option<JoinHandle<()>>>,
+}
 
 /// A line. The query is left out, because it may hold credentials.
 #[derive(Serialize)]
@@ -80,33 +86,47 @@ impl Record {
 }
 
 impl AccessLog {
-    /// Never waits.
-    pub(crate) fn write(&self, record: Box<Record>) {
-        let queue = self.0.get_or_init(|| {
-            let (sender, receiver) = sync_channel(QUEUE_LEN_MAX);
-            let _refused =
-                std::thread::Builder::new().name("access-log".to_owned()).spawn(move || write_all(&receiver));
-            sender
-        });
-        if queue.try_send(record).is_err() {
-            skep_https::count_refusal("ingress access log", "full");
+    /// Never waits for the disk. Requests without a route share the empty namespace.
+    pub(crate) fn write(&'static self, namespace: &str, record: Box<Record>) {
+        let start = || std::thread::Builder::new().name("access-log".to_owned()).spawn(|| write_all(&self.queue)).ok();
+        match push(&self.queue, namespace, record) {
+            Some(1) => self.writer.get_or_init(start).iter().for_each(|writer| writer.thread().unpark()),
+            Some(_) => {}
+            None => skep_https::count_refusal("ingress access log", "full"),
         }
     }
 
     /// Gives the writer time for the last lines, before the process exits.
     pub(crate) fn flush(&self) {
-        if self.0.get().is_some() {
+        if self.writer.get().is_some() {
             std::thread::sleep(BATCH_INTERVAL.saturating_mul(10));
         }
     }
 }
 
-fn write_all(queue: &Receiver<Box<Record>>) {
+/// Returns the length of the queue, or `None` if the namespace has no room.
+fn push<T>(queue: &Mutex<FairQueue<T>>, namespace: &str, line: T) -> Option<usize> {
+    let mut queue = lock(queue);
+    let own_max = if queue.len() < 2 * NAMESPACE_LINES_MAX { NAMESPACE_LINES_MAX } else { RESERVED_LINES };
+    if queue.len() >= own_max && queue.len_of(namespace) >= own_max {
+        return None;
+    }
+    queue.push(namespace, line);
+    Some(queue.len())
+}
+
+fn write_all(queue: &Mutex<FairQueue<Box<Record>>>) {
     let path = Path::new(LOG_DIR).join("access.log");
     let options = LogFileOptions { path, size_max_mb: FILE_SIZE_MAX_MB, backups_max: OLD_FILES_MAX, age_max_days: 0 };
     let mut has_failed = false;
-    while let Ok(first) = queue.recv() {
-        let records = std::iter::once(first).chain(queue.try_iter().take(QUEUE_LEN_MAX));
+    loop {
+        // The whole queue, so that requests wait only for a swap.
+        let mut batch = std::mem::take(&mut *lock(queue));
+        if batch.is_empty() {
+            std::thread::park();
+            continue;
+        }
+        let records = std::iter::from_fn(|| batch.pop()).map(|(_turn, record)| record);
         let lines: Vec<Vec<u8>> = records.filter_map(|record| serde_json::to_vec(&record).ok()).collect();
         // A predecessor that still drains may have rotated the file.
         let written = LogFile::open(&options).and_then(|mut file| file.write(&lines));
@@ -114,5 +134,17 @@ fn write_all(queue: &Receiver<Box<Record>>) {
             tracing::warn!(%error, "failed to write the access log; lines are lost");
         }
         std::thread::sleep(BATCH_INTERVAL);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_namespaces_leave_room_for_the_lines_of_others() {
+        let queue = Mutex::default();
+        let accepted = |namespace| (0..=NAMESPACE_LINES_MAX).filter_map(|_| push(&queue, namespace, ())).count();
+        assert_eq!(["a", "b", "c", "a"].map(accepted), [NAMESPACE_LINES_MAX, NAMESPACE_LINES_MAX, RESERVED_LINES, 0]);
     }
 }

@@ -124,7 +124,7 @@ impl Drop for Exchange {
             (record.client, record.status, record.bytes, record.duration_us) =
                 (self.client, self.status, self.bytes, took_us);
             record.route.clone_from(&route.name);
-            proxy.access_log.write(record);
+            proxy.access_log.write(&route.namespace, record);
         }
         self.connection.finished.fetch_add(1, Ordering::Relaxed);
     }

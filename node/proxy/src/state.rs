@@ -66,6 +66,7 @@ pub(crate) struct State {
 pub(crate) struct Route {
     /// `KIND/NAMESPACE/NAME`, with the kind in lower case.
     pub(crate) name: String,
+    pub(crate) namespace: String,
     pub(crate) counters: Counters,
     pub(crate) limiter: Limiter,
     pub(crate) mirrors: Arc<Count>,
@@ -148,7 +149,8 @@ impl Route {
     /// The name of the part's Secret begins with the kind. `object` is `namespace/name`.
     pub(crate) fn new(secret: &str, object: &str, namespace_requests: Arc<Count>) -> Self {
         let name = format!("{}/{object}", secret.split('-').next().unwrap_or_default());
-        Self { name, namespace_requests, ..Self::default() }
+        let namespace = object.split('/').next().unwrap_or_default().to_owned();
+        Self { name, namespace, namespace_requests, ..Self::default() }
     }
 }
 

@@ -45,6 +45,7 @@ fn main() -> ExitCode {
         protocols::http2_calls_do_not_wait_for_each_other,
         protocols::unusual_clients_get_their_responses,
         protocols::a_mirror_gets_the_body,
+        protocols::a_namespace_cannot_take_all_mirrors,
         protocols::only_trusted_proxies_name_the_client,
         protocols::certificates_are_validated_in_both_directions,
         policy::annotations_limit_requests,

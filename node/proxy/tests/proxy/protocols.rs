@@ -123,6 +123,30 @@ pub(crate) async fn a_mirror_gets_the_body() {
     }
 }
 
+pub(crate) async fn a_namespace_cannot_take_all_mirrors() {
+    let (mut proxy, mut mirror) = (Proxy::start(json!({})).await, Backend::start(None).await);
+    // Requests end at once with 502, and their copies stay.
+    let (closed, _socket) = closed_port();
+    proxy.set_endpoints("a/web", &[closed]).await;
+    proxy.set_endpoints("a/mirror", &[mirror.address]).await;
+    let mut route = proxy.route();
+    route["routes"][0]["rules"][0]["mirrors"] = json!([{"target": target("a/mirror"), "fraction": [1, 1]}]);
+    let mut client = Client::connect(proxy.address).await;
+    // Each route outranks the one before, and stays within its own limit.
+    for (rank, object, path, count) in
+        [(3, "a/1", "/never", 256), (2, "a/2", "/never", 256), (1, "a/3", "/never", 8), (0, "b/1", "/b", 1)]
+    {
+        route["rank"] = json!([rank, object]);
+        proxy.set(&format!("httproute-{rank}"), route.clone()).await;
+        for _ in 0..count {
+            assert_has(&client.request(&format!("GET {path}"), "", "").await, &["502"]);
+        }
+    }
+    while !mirror.seen.recv().await.unwrap().starts_with("GET /b") {}
+    let full = skep_proxy::REFUSALS.iter().position(|(limit, _)| *limit == "ingress_mirrors").unwrap();
+    assert_eq!(proxy.process.stats().await.unwrap().refusals[full], 8, "256 are in progress, and 256 wait");
+}
+
 pub(crate) async fn only_trusted_proxies_name_the_client() {
     let (backend, trusted) = (Backend::start(None).await, ["127.0.0.1/32", "10.0.0.0/8"]);
     let claims = "x-forwarded-for: 192.0.2.9, 192.0.2.1\r\nx-forwarded-for: 10.0.0.1\r\nx-forwarded-proto: https\r\n\
