@@ -75,6 +75,13 @@ fn check(ingress: &Ingress) -> Vec<Row> {
     let Annotations { findings, policy, .. } = annotations.clone();
     let mut rows: Vec<Row> =
         findings.into_iter().map(|Finding { annotation, verdict, detail }| row(annotation, verdict, detail)).collect();
+    if let Some((service, namespace)) = policy.external_auth.as_ref().and_then(|auth| auth.service())
+        && ingress.metadata.namespace.as_deref() != Some(namespace)
+        && let Some(url) = rows.iter_mut().find(|it| it.field.ends_with("/auth-url") && it.verdict == Verdict::Served)
+    {
+        url.detail =
+            format!("an Ingress outside the namespace {namespace} needs a ReferenceGrant there to Service {service}");
+    }
     let spec = ingress.spec.clone().unwrap_or_default();
     let rules = spec.rules.unwrap_or_default();
     let hosts = Vec::from_iter(rules.iter().map(|rule| rule.host.clone().unwrap_or_default()));
@@ -126,5 +133,15 @@ mod tests {
         let refused = rows.iter().filter(|row| row.verdict == Verdict::Refused).map(|row| row.field.as_str());
         let expected = ["nginx.ingress.kubernetes.io/server-snippet", "spec.rules", "spec.rules[0].http.paths[0]"];
         assert_eq!((refused.collect::<Vec<_>>(), rows.len()), (expected.to_vec(), 5));
+    }
+
+    #[test]
+    fn an_auth_url_in_another_namespace_mentions_its_grant() {
+        let mentions = |namespace: &str| {
+            let annotations = json!({"nginx.ingress.kubernetes.io/auth-url": "http://login.auth.svc/"});
+            let ingress = json!({"metadata": {"namespace": namespace, "annotations": annotations}});
+            check(&from_value(ingress).unwrap()).iter().any(|row| row.detail.contains("needs a ReferenceGrant there"))
+        };
+        assert_eq!(["shop", "auth"].map(mentions), [true, false]);
     }
 }

@@ -62,7 +62,10 @@ pub(crate) fn of_node(node: &Node) -> Vec<ClusterAddress> {
     let pods = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
     let pods = pods.filter_map(|cidr| Some(cidr.parse::<ipnet::IpNet>().ok()?.trunc()));
     let own = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    pods.chain(own.filter_map(|it| Some(ip(&it.address)?.into()))).map(ClusterAddress::Range).collect()
+    let own = own.filter_map(|it| ip(&it.address));
+    let subnets = own.clone().filter_map(|ip| ipnet::IpNet::new(ip, if ip.is_ipv4() { 24 } else { 64 }).ok());
+    let subnets = subnets.map(|subnet| ClusterAddress::NodeSubnet(subnet.trunc()));
+    pods.chain(own.map(Into::into)).map(ClusterAddress::Range).chain(subnets).collect()
 }
 
 pub(crate) fn of_service(service: &Service) -> Vec<ClusterAddress> {
@@ -107,7 +110,10 @@ mod tests {
         let node = json!({"metadata": {"name": "n"}, "spec": {"podCIDRs": ["10.1.0.0/24"]},
             "status": {"addresses": [{"type": "InternalIP", "address": "10.0.0.1"}]}});
         addresses.observe(Event::Apply(from_value(node).unwrap()), of_node);
-        assert_eq!(changes(&mut addresses), "(Range(10.0.0.1/32), true)(Range(10.1.0.0/24), true)");
+        assert_eq!(
+            changes(&mut addresses),
+            "(NodeSubnet(10.0.0.0/24), true)(Range(10.0.0.1/32), true)(Range(10.1.0.0/24), true)"
+        );
         let service = json!({"metadata": {"namespace": "a", "name": "web"},
             "spec": {"clusterIP": "10.2.0.1", "externalIPs": ["10.4.0.1"], "ports": [{"port": 80, "nodePort": 30080}]},
             "status": {"loadBalancer": {"ingress": [{"ip": "10.3.0.1"}, {"ip": "10.0.0.1"}]}}});

@@ -79,10 +79,12 @@ impl Names {
 
     fn allows(&self, to: SocketAddr, is_own: bool) -> bool {
         let cluster = self.cluster.read().unwrap_or_else(PoisonError::into_inner);
-        let mut ranges = std::iter::successors(Some(IpNet::from(to.ip())), IpNet::supernet);
-        let is_inside = is_own
-            || cluster.contains(&ClusterAddress::NodePort(to.port()))
-            || ranges.any(|range| cluster.contains(&ClusterAddress::Range(range)));
+        let is_in = |kind: fn(IpNet) -> ClusterAddress| {
+            std::iter::successors(Some(IpNet::from(to.ip())), IpNet::supernet).any(|it| cluster.contains(&kind(it)))
+        };
+        let is_node_port = cluster.contains(&ClusterAddress::NodePort(to.port()))
+            && (is_private(to.ip()) || is_in(ClusterAddress::NodeSubnet));
+        let is_inside = is_own || is_node_port || is_in(ClusterAddress::Range);
         is_remote(to.ip()) && (!is_inside || cluster.contains(&ClusterAddress::Ingress(to)))
     }
 }
@@ -101,6 +103,14 @@ fn is_own(ip: IpAddr) -> bool {
     let any: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let Ok(socket) = UdpSocket::bind((any, 0)) else { return true };
     socket.connect((ip, 9)).and_then(|()| socket.local_addr()).is_ok_and(|source| source.ip() == ip)
+}
+
+/// RFC 1918, RFC 6598 and RFC 4193.
+fn is_private(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.is_private() || matches!(address.octets(), [100, 64..128, ..]),
+        IpAddr::V6(address) => address.is_unique_local(),
+    }
 }
 
 /// A tenant must not reach the node's local servers or a cloud's metadata, as with an
@@ -123,12 +133,19 @@ mod tests {
         let ingress = ClusterAddress::Ingress("203.0.113.200:443".parse().unwrap());
         let ranges = ["203.0.113.0/25", "203.0.113.200/32", "2001:db8::/64"].map(range);
         ranges.into_iter().chain([ingress, ClusterAddress::NodePort(30_080)]).for_each(|it| names.set(it, true));
+        names.set(ClusterAddress::NodeSubnet("203.0.113.0/24".parse().unwrap()), true);
         for (name, port, allowed) in [
             ("203.0.113.127", 80, 0),
             ("[::ffff:203.0.113.127]", 80, 0),
             ("[2001:db8::1]", 80, 0),
             ("203.0.113.128", 80, 1),
             ("203.0.113.128", 30_080, 0),
+            ("198.51.100.77", 30_080, 1),
+            ("[2001:db8:1::77]", 30_080, 1),
+            ("10.77.77.77", 30_080, 0),
+            ("100.77.77.77", 30_080, 0),
+            ("[fd77::77]", 30_080, 0),
+            ("[fd77::77]", 30_081, 1),
             ("203.0.113.200", 443, 1),
             ("203.0.113.200", 80, 0),
         ] {

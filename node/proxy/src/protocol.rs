@@ -58,8 +58,11 @@ pub enum Input {
 pub enum ClusterAddress {
     /// A pod CIDR, or an address of a node or a Service. It has no host bits.
     Range(ipnet::IpNet),
-    /// A node port, at any address: a node may have more of them than its Node lists.
+    /// A node port. A node may have more addresses than its Node lists, so it counts at all private
+    /// addresses and in each [`ClusterAddress::NodeSubnet`].
     NodePort(u16),
+    /// The /24 or /64 around an address of a node.
+    NodeSubnet(ipnet::IpNet),
     /// A port of the Ingresses, which are public.
     Ingress(SocketAddr),
 }
