@@ -11,7 +11,7 @@ use skep_schema::Structural;
 
 use crate::eval::Evaluation;
 use crate::value::Val;
-use crate::{CALL_COST_MAX, Outcome, Program, ResultValue};
+use crate::{Outcome, Program, ResultValue};
 
 /// The limit for the estimated cost of a selector.
 const COST_MAX: u64 = 1_000_000;
@@ -63,18 +63,27 @@ impl DeviceSelector {
     /// # Errors
     /// A message if the result is not a boolean, e.g. because the device lacks an attribute.
     pub fn matches(&self, driver: &str, device: &Device) -> Result<bool, String> {
-        match self.0.run_for_device(driver, device) {
+        self.matches_with_cost(driver, device).0
+    }
+
+    /// Like [`DeviceSelector::matches`], and also returns the cost, including that of the setup.
+    pub fn matches_with_cost(&self, driver: &str, device: &Device) -> (Result<bool, String>, u64) {
+        let (outcome, cost) = self.0.run_for_device(driver, device);
+        let fields =
+            device.attributes.as_ref().map_or(0, BTreeMap::len) + device.capacity.as_ref().map_or(0, BTreeMap::len);
+        let result = match outcome {
             Outcome::Value(ResultValue::Bool(matches)) => Ok(matches),
             Outcome::Value(_) => Err("the result is not a bool".to_owned()),
             Outcome::Failed(why) => Err(why.to_string()),
             Outcome::Spent => Err("operation cancelled: actual cost limit exceeded".to_owned()),
-        }
+        };
+        (result, cost + (fields + self.0.depth) as u64)
     }
 }
 
 impl Program {
-    /// Evaluates a selector.
-    fn run_for_device<'a>(&'a self, driver: &'a str, device: &'a Device) -> Outcome {
+    /// Evaluates a selector, within the cost limit of one expression. Also returns the cost.
+    fn run_for_device<'a>(&'a self, driver: &'a str, device: &'a Device) -> (Outcome, u64) {
         let capacity = |capacity: &DeviceCapacity| capacity.value.0.parse().ok().map(Val::Quantity);
         let fields = vec![
             (text("driver"), text(driver)),
@@ -82,8 +91,8 @@ impl Program {
             (text("attributes"), by_domain(driver, device.attributes.as_ref(), attribute)),
             (text("capacity"), by_domain(driver, device.capacity.as_ref(), capacity)),
         ];
-        let mut evaluation = Evaluation::new(vec![("device".to_owned(), Val::Map(Rc::new(fields)))], CALL_COST_MAX);
-        Outcome::of(evaluation.run(self), |value| Ok(ResultValue::of(value)))
+        let mut evaluation = Evaluation::new(vec![("device".to_owned(), Val::Map(Rc::new(fields)))], u64::MAX);
+        (Outcome::of(evaluation.run(self), |value| Ok(ResultValue::of(value))), u64::MAX - evaluation.budget)
     }
 }
 

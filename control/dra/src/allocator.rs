@@ -5,10 +5,12 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClaim, ResourceClaim};
 
+use crate::budget::Budget;
 use crate::inventory::Inventory;
 use crate::request::{Request, claim_key};
 use crate::result::allocation;
 use crate::search::Search;
+use crate::selector::Selectors;
 
 /// The maximum number of devices per claim.
 pub(crate) const DEVICES_MAX: usize = 32;
@@ -28,6 +30,11 @@ pub enum Error {
     /// There are too many combinations to try.
     #[error("gave up trying to allocate devices")]
     TooHard,
+    /// The budget for all nodes is exceeded. Every further search fails too.
+    #[error(
+        "the pod's claims exceed the cost limit of a scheduling attempt; use fewer or simpler requests and selectors"
+    )]
+    TooExpensive,
     /// A request names a class that does not exist.
     #[error("request {request}: device class {class} does not exist")]
     NoClass {
@@ -44,12 +51,13 @@ pub enum Error {
     Selector(String),
 }
 
-/// Claims that need devices on the same node.
+/// Claims that need devices on the same node, for one scheduling attempt.
 #[derive(Debug)]
 pub struct Allocator {
     pub(crate) claims: Vec<Arc<ResourceClaim>>,
     /// The requests of all claims, in order.
     pub(crate) requests: Vec<Request>,
+    pub(crate) budget: Arc<Budget>,
 }
 
 pub(crate) fn spec(claim: &ResourceClaim) -> Option<&DeviceClaim> {
@@ -62,11 +70,24 @@ impl Allocator {
     /// # Errors
     /// A class is missing, or a selector is invalid, so that no node can satisfy the claims.
     pub fn new(inventory: &Inventory, claims: Vec<Arc<ResourceClaim>>) -> Result<Self, Error> {
-        let mut requests = Vec::new();
+        Self::with_budget(inventory, claims, Arc::default())
+    }
+
+    /// An allocator with one more claim, which shares this one's budget.
+    ///
+    /// # Errors
+    /// As for [`Allocator::new`].
+    pub fn with_claim(&self, inventory: &Inventory, claim: ResourceClaim) -> Result<Self, Error> {
+        Self::with_budget(inventory, [self.claims(), &[Arc::new(claim)]].concat(), Arc::clone(&self.budget))
+    }
+
+    fn with_budget(inventory: &Inventory, claims: Vec<Arc<ResourceClaim>>, budget: Arc<Budget>) -> Result<Self, Error> {
+        let (mut requests, mut parsed) = (Vec::new(), Selectors::default());
         for (index, claim) in claims.iter().enumerate() {
             let mut least: usize = 0;
             for request in spec(claim).into_iter().flat_map(|spec| spec.requests.iter().flatten()) {
-                let request = Request::new(inventory, (index, claim), request)?;
+                let request = Request::new(inventory, &mut parsed, (index, claim), request)?;
+                budget.spend(request.alternatives.iter().map(|it| 1 + it.selectors.len() as u64).sum())?;
                 let counts = request.alternatives.iter().map(|alternative| alternative.count.unwrap_or(1));
                 least = least.saturating_add(counts.min().unwrap_or(0));
                 requests.push(request);
@@ -75,7 +96,7 @@ impl Allocator {
                 return Err(Error::TooMany(claim_key(claim), least));
             }
         }
-        Ok(Self { claims, requests })
+        Ok(Self { claims, requests, budget })
     }
 
     /// The claims, in the order of [`Allocator::allocate`].

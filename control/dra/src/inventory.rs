@@ -1,7 +1,7 @@
 //! The cluster's classes and devices, and their allocations.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceClass, DeviceRequestAllocationResult, DeviceTaintRule, ResourceSlice,
@@ -11,6 +11,7 @@ use skep_kubernetes::resourceclaim::results;
 
 use crate::capacity::amount;
 use crate::pool::{Pool, PoolId};
+use crate::selector::Selectors;
 use crate::taint::Rules;
 
 /// The classes and devices from which an [`Allocator`](crate::Allocator) chooses.
@@ -27,6 +28,7 @@ pub struct Inventory {
     /// By pool and device. A device is here as long as a claim has it, even if no slice does.
     usage: HashMap<PoolId, HashMap<String, Usage>>,
     pub(crate) rules: Rules,
+    pub(crate) selectors: Arc<Mutex<Selectors>>,
 }
 
 /// The allocations of one device.

@@ -6,17 +6,20 @@
 //! claims of one pod, and finds devices for all of them on a node.
 //!
 //! Invariants: allocation for a node reads only that node's pools and the multi-node pools. The
-//! same input gives the same devices. A search has a step limit.
+//! same input gives the same devices. A search has a step limit, and all searches of an allocator
+//! share one budget.
 
 #![forbid(unsafe_code)]
 
 mod allocator;
+mod budget;
 mod capacity;
 mod inventory;
 mod pool;
 mod request;
 mod result;
 mod search;
+mod selector;
 mod taint;
 #[cfg(test)]
 mod tests;

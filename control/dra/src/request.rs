@@ -10,7 +10,9 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skep_cel::DeviceSelector;
 
 use crate::allocator::Error;
+use crate::budget::Budget;
 use crate::inventory::Inventory;
+use crate::selector::Selectors;
 
 /// A request. The first alternative that can be satisfied is taken.
 #[derive(Debug)]
@@ -27,7 +29,7 @@ pub(crate) struct Alternative {
     pub(crate) name: String,
     pub(crate) class: Arc<DeviceClass>,
     /// The selectors of the class and the request, with their locations for error messages.
-    selectors: Vec<(String, DeviceSelector)>,
+    pub(crate) selectors: Vec<(String, Arc<DeviceSelector>)>,
     /// `None` asks for all devices that match.
     pub(crate) count: Option<usize>,
     pub(crate) is_admin: bool,
@@ -45,13 +47,15 @@ pub(crate) fn claim_key(claim: &ResourceClaim) -> String {
 impl Request {
     pub(crate) fn new(
         inventory: &Inventory,
+        parsed: &mut Selectors,
         (index, claim): (usize, &ResourceClaim),
         request: &DeviceRequest,
     ) -> Result<Self, Error> {
         let exactly = request.exactly.iter().map(|exactly| (request.name.clone(), exactly.clone()));
         let listed =
             request.first_available.iter().flatten().map(|one| (format!("{}/{}", request.name, one.name), exact(one)));
-        let alternatives = exactly.chain(listed).map(|(name, spec)| Alternative::new(inventory, claim, name, spec));
+        let alternatives =
+            exactly.chain(listed).map(|(name, spec)| Alternative::new(inventory, parsed, claim, name, spec));
         Ok(Self { claim: index, alternatives: alternatives.collect::<Result<_, _>>()? })
     }
 }
@@ -73,6 +77,7 @@ fn exact(alternative: &DeviceSubRequest) -> ExactDeviceRequest {
 impl Alternative {
     fn new(
         inventory: &Inventory,
+        parsed: &mut Selectors,
         claim: &ResourceClaim,
         name: String,
         spec: ExactDeviceRequest,
@@ -89,8 +94,8 @@ impl Alternative {
         for (owner, list) in owners {
             for (i, selector) in list.into_iter().flatten().enumerate() {
                 let place = format!("{owner}: selector #{i}");
-                let read = DeviceSelector::read(selector.cel.as_ref().map_or("", |cel| &cel.expression));
-                let read = read.map_err(|why| Error::Selector(format!("{place}: CEL compile error: {why}")))?;
+                let read = parsed.read(&inventory.selectors, selector.cel.as_ref().map_or("", |cel| &cel.expression));
+                let read = read.map_err(|why| Error::Selector(format!("{place}: {why}")))?;
                 selectors.push((place, read));
             }
         }
@@ -107,10 +112,12 @@ impl Alternative {
     }
 
     /// Whether all selectors are true for a device.
-    pub(crate) fn selects(&self, driver: &str, device: &Device) -> Result<bool, Error> {
+    pub(crate) fn selects(&self, driver: &str, device: &Device, budget: &Budget) -> Result<bool, Error> {
         for (place, selector) in &self.selectors {
             let failed = |why| Error::Selector(format!("{place}: CEL runtime error for device {}: {why}", device.name));
-            if !selector.matches(driver, device).map_err(failed)? {
+            let (matches, cost) = selector.matches_with_cost(driver, device);
+            budget.spend(cost)?;
+            if !matches.map_err(failed)? {
                 return Ok(false);
             }
         }

@@ -81,6 +81,7 @@ impl Offer<'_> {
 impl<'a> Search<'a> {
     /// Finds devices for all requests.
     pub(crate) fn run(allocator: &'a Allocator, inventory: &'a Inventory, node: &Node) -> Result<Self, Error> {
+        allocator.budget.spend(0)?;
         let (mut offers, mut counters, mut left_out) = (Vec::new(), Vec::new(), Vec::new());
         for (pool, taken) in inventory.pools(node.metadata.name.as_deref().unwrap_or_default()) {
             let usage = |device: &Device| taken.and_then(|taken| taken.get(&device.name));
@@ -102,13 +103,16 @@ impl<'a> Search<'a> {
             }
             counters.push(left);
         }
+        allocator.budget.add_devices(offers.len());
         // A pod has to wait for devices with binding conditions, so others come first.
         offers.sort_by_key(|offer| offer.device.binding_conditions.as_ref().is_some_and(|list| !list.is_empty()));
         let (candidates, chosen, alternatives) = (HashMap::new(), Vec::new(), Vec::new());
         let rules = &inventory.rules;
         let mut search =
             Self { allocator, rules, offers, counters, left_out, candidates, chosen, alternatives, steps: 0 };
-        match search.satisfy(0)? {
+        let is_satisfied = search.satisfy(0);
+        allocator.budget.spend_steps(search.steps.into())?;
+        match is_satisfied? {
             true => Ok(search),
             false if search.left_out.contains(&PoolState::Invalid) => Err(Error::InvalidPool),
             false => Err(Error::NoDevices),
@@ -196,11 +200,12 @@ impl<'a> Search<'a> {
         if alternative.count.is_none() && !self.left_out.is_empty() {
             return Err(Error::UnknownDevices(alternative.name.clone()));
         }
+        self.allocator.budget.spend(self.offers.len() as u64)?;
         let mut found = Vec::new();
         for (at, offer) in self.offers.iter().enumerate() {
             let is_taken = !alternative.is_admin && offer.usage.is_some_and(|usage| usage.whole > 0);
             if (alternative.count.is_none() || !is_taken)
-                && alternative.selects(&offer.slice.driver, offer.device)?
+                && alternative.selects(&offer.slice.driver, offer.device, &self.allocator.budget)?
                 && let Some(consumed) = consumption(offer.device, alternative.capacity.as_ref())
             {
                 found.push(Candidate { offer: at, consumed });

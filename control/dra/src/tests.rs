@@ -242,3 +242,47 @@ fn a_hopeless_search_ends() {
     let requests = [request("r", &json!({"count": 16})), request("s", &json!({"count": 16}))];
     assert_eq!(site.names(&json!({"requests": requests})), "gave up trying to allocate devices");
 }
+
+/// An allocator for one claim, with a request for each expression.
+fn allocator(site: &Site, expressions: &[String]) -> Result<Allocator, Error> {
+    let requests = Vec::from_iter(expressions.iter().map(|text| request("r", &selecting(text))));
+    let claim = from_value(json!({"metadata": {}, "spec": {"devices": {"requests": requests}}})).unwrap();
+    Allocator::new(&site.inventory, vec![Arc::new(claim)])
+}
+
+#[test]
+fn all_searches_of_an_attempt_share_a_budget_that_fits_a_large_cluster() {
+    let site = Site::new(&(0..64).map(|i| gpu(&format!("d{i}"), i % 2)).collect());
+    let attempt = allocator(&site, &vec!["a.numa == 1".to_owned(); 4]).unwrap();
+    let search = |allocator: &Allocator| allocator.rank(&site.inventory, &node("a"));
+    assert_eq!(search(&attempt), Ok(0));
+    let cost = attempt.budget.spent();
+    assert!(cost > 64 * 4 * 10, "selectors count: {cost}");
+    // The same on 5,000 nodes.
+    for _ in 0..5_000 {
+        attempt.budget.add_devices(64);
+        attempt.budget.spend(cost).unwrap();
+    }
+    let extended = attempt.with_claim(&site.inventory, Default::default()).unwrap();
+    attempt.budget.spend_steps(budget::ATTEMPT_COST_MAX - attempt.budget.spent() - cost).unwrap();
+    assert_eq!([search(&attempt), search(&extended)], [Ok(0), Err(Error::TooExpensive)]);
+
+    // With few devices the budget is smaller, and later nodes do not restore it.
+    let attempt = allocator(&site, &[]).unwrap();
+    assert_eq!(search(&attempt), Ok(0));
+    assert_eq!(attempt.budget.spend(2_000_000 + 65 * 2_000), Ok(()));
+    assert_eq!(attempt.budget.spend(1), Err(Error::TooExpensive));
+    attempt.budget.add_devices(64);
+    assert_eq!(search(&attempt), Err(Error::TooExpensive));
+}
+
+#[test]
+fn selectors_are_parsed_once_and_bounded_for_a_pod() {
+    let site = Site::new(&json!([]));
+    let long = |i| format!("a.model == '{i}{}'", "x".repeat(selector::POD_SELECTORS_BYTES_MAX / 8));
+    let parsed = || allocator(&site, &vec![long(0); 8]).unwrap().requests[7].alternatives[0].selectors[1].1.clone();
+    assert!(Arc::ptr_eq(&parsed(), &parsed()));
+    let distinct = Vec::from_iter((0..8).map(long));
+    assert!(allocator(&site, &distinct[..7]).is_ok());
+    assert!(allocator(&site, &distinct).unwrap_err().to_string().ends_with("at most 65536 bytes"));
+}

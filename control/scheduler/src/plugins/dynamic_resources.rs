@@ -128,8 +128,8 @@ impl DynamicResources {
         if let Some(allocator) = known.get(&provided) {
             return Ok(Arc::clone(allocator));
         }
-        let all = [claims.allocator.claims(), &[Arc::new(plan_claim(&pod.pod, &provided).0)]].concat();
-        let allocator = Arc::new(Allocator::new(&self.0.read().inventory, all)?);
+        let claim = plan_claim(&pod.pod, &provided).0;
+        let allocator = Arc::new(claims.allocator.with_claim(&self.0.read().inventory, claim)?);
         known.insert(provided, Arc::clone(&allocator));
         Ok(allocator)
     }
