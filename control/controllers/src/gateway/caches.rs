@@ -15,6 +15,7 @@ use tokio::sync::OnceCell;
 use super::api::{BackendTLSPolicy, GROUP, Gateway, GatewayClass, Listener, ListenerSet, Reference, ReferenceGrant};
 use super::condition::Problem;
 use super::key::Key;
+use super::listener_set::Precedence;
 use super::routes::Routes;
 use super::{GATEWAY_CONTROLLER, hosts, ingress};
 use crate::loadbalancer::LoadBalancerIPPool;
@@ -36,6 +37,7 @@ pub(super) struct Caches {
     pub(super) classes: Objects<GatewayClass>,
     pub(super) gateways: Objects<Gateway>,
     pub(super) sets: Objects<ListenerSet>,
+    pub(super) precedence: Precedence,
     pub(super) routes: Routes,
     pub(super) policies: Objects<BackendTLSPolicy>,
     pub(super) grants: Objects<ReferenceGrant>,
@@ -84,6 +86,7 @@ impl Caches {
             policies_using: policies.informer().index("uses", policy_uses),
             slices_of: slices.informer().index("any service", |slice| Vec::from_iter(service_of(slice))),
             routes: Routes::new(own),
+            precedence: Precedence::default(),
             bundles: OnceCell::new(),
             passwords: OnceCell::new(),
             ingresses_using: ingresses.informer().index("uses", ingress::uses),

@@ -83,6 +83,12 @@ pub(super) fn refusal(caches: &Caches, key: &Key) -> Option<String> {
     loadbalancer::refusal(&service).map(str::to_owned)
 }
 
+/// The inputs of [`addresses`] and [`refusal`] in a Service. Its ports are not among them.
+pub(super) fn facts(service: &Service) -> impl PartialEq {
+    let spec = service.spec.clone().map(|spec| ServiceSpec { ports: None, ..spec });
+    (spec, service.labels(), service.annotations(), balancer_addresses(service), loadbalancer::refusal(service))
+}
+
 /// Whether a proxy listens on a socket.
 pub(super) fn is_served(caches: &Caches, socket: &Socket) -> bool {
     proxies::current(caches)

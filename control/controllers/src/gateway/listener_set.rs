@@ -1,7 +1,8 @@
 //! ListenerSets (GEP-1713). Each has a part of its own, and tells its Gateway by its status which
 //! ports it needs.
 
-use std::sync::Arc;
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use jiff::Timestamp;
 use serde_json::json;
@@ -10,18 +11,91 @@ use super::api::{Gateway, Listener, ListenerSet};
 use super::caches::{Caches, rank};
 use super::condition::{Conditions, Problem, find, holds, items};
 use super::key::Key;
-use super::listeners::{self, Claims, Parent};
+use super::listeners::{self, Claims, Conflicts, Parent};
 use super::write::{Write, changed, held_part, plan_part};
-use crate::objects::ObjectKey;
+use crate::objects::{ObjectKey, namespace};
 
 /// The ListenerSets that a Gateway allows, the oldest first. Further ones get the reason
 /// `NotAllowed`.
 #[doc(alias = "limit")]
 const SETS_MAX: usize = 1_024;
 
-/// The allowed ListenerSets of a Gateway, in their order of precedence.
-pub(super) fn allowed(caches: &Caches, gateway: &Gateway) -> Vec<Parent> {
-    let mut sets = caches.sets_using.get(&format!("Gateway/{}", ObjectKey::of(gateway)));
+/// The conflicts among the ListenerSets of each Gateway. One pass after an edit computes them for
+/// all sets, so that the plan of a set reads no other.
+#[derive(Default)]
+pub(super) struct Precedence {
+    /// The Gateways whose verdicts are up to date.
+    current: Mutex<HashSet<ObjectKey>>,
+    /// By Gateway and set.
+    verdicts: Mutex<HashMap<ObjectKey, HashMap<ObjectKey, Verdict>>>,
+}
+
+#[derive(Clone, PartialEq)]
+struct Verdict {
+    version: (Option<String>, Option<i64>),
+    /// `None` if the set is not allowed.
+    conflicts: Option<Conflicts>,
+}
+
+impl Precedence {
+    /// Call it before enqueueing the Gateway or a set.
+    pub(super) fn invalidate(&self, gateway: &ObjectKey) {
+        lock(&self.current).remove(gateway);
+    }
+
+    /// Updates the verdicts for the Gateway of a key. Returns the sets whose verdict has changed.
+    pub(super) fn observe(&self, caches: &Caches, key: &Key) -> Vec<Key> {
+        let gateway = match key {
+            Key::Gateway(key) => Some(key.clone()),
+            Key::ListenerSet(key) => caches.sets.get(key).map(|set| set.spec.parent_ref.key(&key.namespace)),
+            _ => None,
+        };
+        let Some(gateway) = gateway.filter(|it| lock(&self.current).insert(it.clone())) else { return Vec::new() };
+        let old = lock(&self.verdicts).remove(&gateway).unwrap_or_default();
+        let Some(new) = caches.own_gateway(&gateway).map(|it| verdicts(caches, &it)) else {
+            self.invalidate(&gateway);
+            return Vec::new();
+        };
+        let changed = new.iter().filter(|(set, verdict)| old.get(set) != Some(verdict));
+        let changed = changed.map(|(set, _)| Key::ListenerSet(set.clone())).filter(|other| other != key).collect();
+        lock(&self.verdicts).insert(gateway, new);
+        changed
+    }
+
+    fn get(&self, gateway: &Gateway, set: &ListenerSet) -> Option<Verdict> {
+        let all = lock(&self.verdicts);
+        all.get(&ObjectKey::of(gateway))?.get(&ObjectKey::of(set)).filter(|it| it.version == version(set)).cloned()
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn version(set: &ListenerSet) -> (Option<String>, Option<i64>) {
+    (set.metadata.uid.clone(), set.metadata.generation)
+}
+
+fn verdicts(caches: &Caches, gateway: &Gateway) -> HashMap<ObjectKey, Verdict> {
+    let entry = |set: &ListenerSet, conflicts| (ObjectKey::of(set), Verdict { version: version(set), conflicts });
+    let (sets, mut claims) = (children(caches, gateway), Claims::default());
+    let mut all: HashMap<_, _> = sets.iter().map(|set| entry(set, None)).collect();
+    claims.add_all(&gateway.spec.listeners);
+    let allowed = allowed(caches, sets).into_iter().filter_map(|parent| parent.set);
+    all.extend(allowed.map(|set| entry(&set, Some(claims.add_all(&set.spec.listeners)))));
+    all
+}
+
+/// The ListenerSets whose parent is this Gateway. The index also has their other references.
+pub(super) fn children(caches: &Caches, gateway: &Gateway) -> Vec<Arc<ListenerSet>> {
+    let key = ObjectKey::of(gateway);
+    let mut sets = caches.sets_using.get(&format!("Gateway/{key}"));
+    sets.retain(|set| set.spec.parent_ref.key(namespace(&**set)) == key);
+    sets
+}
+
+/// The allowed ones among the [`children`] of a Gateway, in their order of precedence.
+pub(super) fn allowed(caches: &Caches, mut sets: Vec<Arc<ListenerSet>>) -> Vec<Parent> {
     sets.sort_by_cached_key(|set| rank(&set.metadata));
     let parents = sets.into_iter().filter_map(|set| Parent::of_set(caches, set));
     parents.filter(|parent| parent.is_allowed(caches)).take(SETS_MAX).collect()
@@ -36,10 +110,6 @@ pub(super) fn open(parent: &Parent) -> impl Iterator<Item = &Listener> {
                 && (holds(it, "Programmed") || find(it, "Programmed")["reason"] == "Pending")
         })
     })
-}
-
-pub(super) fn has_conflict(set: &ListenerSet) -> bool {
-    items(&set.status["listeners"]).any(|listener| holds(listener, "Conflicted"))
 }
 
 /// Removes the part of a ListenerSet that has no Gateway of this controller, and first the status
@@ -62,19 +132,14 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey, now: Timestamp) -> Vec<W
     let key = Key::ListenerSet(object.clone());
     let found = caches.sets.get(object).and_then(|set| Some((Parent::of_set(caches, set.clone())?, set)));
     let Some((parent, set)) = found else { return plan_orphan(caches, object, now) };
-    let (siblings, mut claims) = (allowed(caches, &parent.gateway), Claims::default());
-    let position = siblings.iter().position(|it| it.set.as_deref().map(ObjectKey::of).as_ref() == Some(object));
-    claims.add_all(&parent.gateway.spec.listeners);
-    for older in siblings.iter().take(position.unwrap_or(0)) {
-        claims.add_all(older.listeners());
-    }
+    // A set that was edited after the observation is enqueued again.
+    let Some(Verdict { conflicts, .. }) = caches.precedence.get(&parent.gateway, &set) else { return Vec::new() };
     let message = format!("the Gateway's spec.allowedListeners must include this namespace, for up to {SETS_MAX} sets");
-    let refusal = match position {
+    let refusal = match conflicts {
         None => Some(Problem::new("NotAllowed", message)),
         Some(_) => listeners::refusal(caches, &parent.gateway).map(|it| Problem::new("ParentNotAccepted", it.message)),
     };
-    let (checked, part, _) =
-        parent.check(caches, if position.is_some() { claims } else { Claims::default() }, refusal.is_none());
+    let (checked, part, _) = parent.check(caches, conflicts, refusal.is_none());
     let summary = parent.summarize(caches, &checked, now);
     let conditions = Conditions { held: &set.status, generation: set.metadata.generation, now };
     let closed = (!summary.is_open()).then(|| Problem::new("ListenersNotValid", "no listener is open"));

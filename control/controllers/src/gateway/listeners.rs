@@ -54,6 +54,9 @@ pub(super) struct Checked {
 #[derive(Default)]
 pub(super) struct Claims(HashMap<(u16, bool), (Transport, BTreeSet<String>)>);
 
+/// The conflict of each listener of an object.
+pub(super) type Conflicts = Vec<Option<Problem>>;
+
 /// The statuses of listeners, and what they mean for their parent.
 pub(super) struct Summary<'a> {
     pub(super) listeners: Vec<Value>,
@@ -142,7 +145,7 @@ impl Claims {
         self.0.entry(port).or_insert((transport, BTreeSet::new())).1.insert(hostname.to_owned());
     }
 
-    pub(super) fn conflict(&self, listener: &Listener) -> Option<Problem> {
+    fn conflict(&self, listener: &Listener) -> Option<Problem> {
         let (port, transport, hostname) = listener.claim()?;
         let (held, hostnames) = self.0.get(&port)?;
         let problem =
@@ -155,7 +158,7 @@ impl Claims {
     }
 
     /// Adds the listeners of one object, and returns the conflict of each. Among those, none wins.
-    pub(super) fn add_all(&mut self, listeners: &[Listener]) -> Vec<Option<Problem>> {
+    pub(super) fn add_all(&mut self, listeners: &[Listener]) -> Conflicts {
         let mut new = BTreeSet::new();
         let beyond_limit = |listener: &Listener| {
             let (port, ..) = listener.claim().filter(|(port, ..)| !self.0.contains_key(port) && !new.contains(port))?;
@@ -199,7 +202,7 @@ fn includes(caches: &Caches, allowed: &Namespaces, own: &str, other: &str) -> bo
 }
 
 /// Whether a Gateway allows a ListenerSet.
-pub(super) fn allows(caches: &Caches, gateway: &Gateway, set: &ListenerSet) -> bool {
+fn allows(caches: &Caches, gateway: &Gateway, set: &ListenerSet) -> bool {
     let allowed = &gateway.spec.allowed_listeners.namespaces;
     !allowed.from.is_empty() && includes(caches, allowed, namespace(gateway), namespace(set))
 }
@@ -273,17 +276,18 @@ impl Parent {
     }
 
     /// Checks the listeners, and builds the part with the open ones. Also returns why the
-    /// certificate for backends is not used.
+    /// certificate for backends is not used. Without `conflicts`, no other object has precedence.
     pub(super) fn check(
         &self,
         caches: &Caches,
-        mut claims: Claims,
+        conflicts: Option<Conflicts>,
         may_open: bool,
     ) -> (Vec<Checked>, Part, Option<Problem>) {
         let (mut budget, mut certificates) = (Budget::default(), Certificates::default());
         let mut settings = frontend::Builder::new(caches, &self.gateway, &mut budget);
         let (mut all, mut part) = (Vec::new(), Part { rank: rank(self.object().0), ..Part::default() });
-        for (listener, conflict) in self.listeners().iter().zip(claims.add_all(self.listeners())) {
+        let conflicts = conflicts.unwrap_or_else(|| Claims::default().add_all(self.listeners()));
+        for (listener, conflict) in self.listeners().iter().zip(conflicts) {
             let (own, message) = (
                 self.for_proxy(listener),
                 "the protocol must be HTTP, HTTPS, TLS, TCP or UDP; only TLS can have the mode Passthrough",

@@ -43,23 +43,39 @@ pub(super) fn is_accepted(route: &Route) -> bool {
     items(&route.status["parents"]).any(|parent| is_own(parent) && holds(parent, "Accepted"))
 }
 
-/// The routes of the other kind for HTTP that name one of a route's parents and hostnames.
-pub(super) fn rivals(caches: &Caches, kind: RouteKind, route: &Route) -> impl Iterator<Item = (RouteKind, Arc<Route>)> {
-    let other = match kind {
-        _ if route.spec.hostnames.is_empty() => None,
-        RouteKind::Http => Some(RouteKind::Grpc),
-        RouteKind::Grpc => Some(RouteKind::Http),
-        _ => None,
-    };
-    let parents: BTreeSet<_> =
-        route.spec.parent_refs.iter().map(|it| format!("{}/{}", it.kind, it.key(route.namespace()))).collect();
-    let all = other.into_iter().flat_map(move |other| {
-        let mut routes: Vec<_> = parents.iter().flat_map(|used| caches.routes.of(other).using(used)).collect();
+/// A search for the routes of the other kind for HTTP that name one of a route's parents and
+/// hostnames.
+pub(super) struct Rivals {
+    pub(super) kind: RouteKind,
+    /// The index keys of the parents.
+    parents: BTreeSet<String>,
+    hostnames: Vec<String>,
+}
+
+impl Rivals {
+    pub(super) fn of(kind: RouteKind, route: &Route) -> Option<Self> {
+        let kind = match kind {
+            _ if route.spec.hostnames.is_empty() => return None,
+            RouteKind::Http => RouteKind::Grpc,
+            RouteKind::Grpc => RouteKind::Http,
+            _ => return None,
+        };
+        let parents = route.spec.parent_refs.iter().map(|it| format!("{}/{}", it.kind, it.key(route.namespace())));
+        Some(Self { kind, parents: parents.collect(), hostnames: route.spec.hostnames.clone() })
+    }
+
+    /// The number of routes that the search reads.
+    pub(super) fn candidates(&self, caches: &Caches) -> usize {
+        self.parents.iter().map(|used| caches.routes.of(self.kind).count_using(used)).sum()
+    }
+
+    pub(super) fn find(&self, caches: &Caches, is_wanted: impl Fn(&Route) -> bool) -> Vec<Arc<Route>> {
         let mut seen = HashSet::new();
-        routes.retain(|route| seen.insert(Arc::as_ptr(route)));
-        routes.into_iter().map(move |route| (other, route))
-    });
-    all.filter(|(_, other)| other.spec.hostnames.iter().any(|a| route.spec.hostnames.iter().any(|b| intersects(a, b))))
+        let all = self.parents.iter().flat_map(|used| caches.routes.of(self.kind).using(used));
+        all.filter(|other| seen.insert(other.key()) && is_wanted(other))
+            .filter(|other| other.spec.hostnames.iter().any(|a| self.hostnames.iter().any(|b| intersects(a, b))))
+            .collect()
+    }
 }
 
 /// The listeners of a reference, unless it has an error. `None` if the parent is not ours.
@@ -76,12 +92,16 @@ fn attach(
 
 /// The listeners on which an older route of the other kind has one of the hostnames.
 fn taken_listeners(caches: &Caches, kind: RouteKind, route: &Route) -> HashSet<Listener> {
-    let older =
-        rivals(caches, kind, route).filter(|(_, it)| is_accepted(it) && rank(&it.metadata) < rank(&route.metadata));
-    let listeners = |(kind, rival): (RouteKind, Arc<Route>)| {
-        Vec::from_iter(rival.spec.parent_refs.iter().filter_map(|it| attach(caches, kind, &rival, it)?.ok()).flatten())
+    let is_attached =
+        |_: &Rivals| route.spec.parent_refs.iter().any(|it| matches!(attach(caches, kind, route, it), Some(Ok(_))));
+    let Some(rivals) = Rivals::of(kind, route).filter(is_attached) else { return HashSet::new() };
+    let older = rivals.find(caches, |it| is_accepted(it) && rank(&it.metadata) < rank(&route.metadata));
+    let listeners = |rival: &Arc<Route>| {
+        Vec::from_iter(
+            rival.spec.parent_refs.iter().filter_map(|it| attach(caches, rivals.kind, rival, it)?.ok()).flatten(),
+        )
     };
-    older.flat_map(listeners).collect()
+    older.iter().flat_map(listeners).collect()
 }
 
 pub(super) fn plan(caches: &Caches, kind: RouteKind, object: &ObjectKey, now: Timestamp) -> Vec<Write> {

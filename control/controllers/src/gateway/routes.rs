@@ -93,6 +93,7 @@ pub(super) trait Store: Send + Sync {
     fn keys(&self) -> Vec<ObjectKey>;
     /// The routes with a reference, as in [`index_keys`].
     fn using(&self, used: &str) -> Vec<Arc<Route>>;
+    fn count_using(&self, used: &str) -> usize;
     fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference>;
     fn on_change(&self, handler: Handler);
     fn synced<'a>(&'a self, client: &'a kube::Client) -> BoxFuture<'a, ()>;
@@ -122,6 +123,10 @@ impl<const KIND: usize> Store for Cache<KIND> {
 
     fn using(&self, used: &str) -> Vec<Arc<Route>> {
         untyped(self.1.get(used))
+    }
+
+    fn count_using(&self, used: &str) -> usize {
+        self.1.len(used)
     }
 
     fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {

@@ -79,6 +79,15 @@ pub(super) fn plan(caches: &Caches, key: &Key, now: Timestamp) -> Vec<Write> {
     }
 }
 
+/// Regular expressions, keys and large Gateways take a while, and other controllers share the
+/// workers.
+fn blocking<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::current().runtime_flavor() {
+        RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
+        _ => work(),
+    }
+}
+
 impl Reconciler for Controller {
     type Key = Key;
     /// References can point anywhere, so the plan reads the caches directly.
@@ -123,15 +132,14 @@ impl Reconciler for Controller {
         if caches.ingresses_using.len(ON_DEMAND) > 0 {
             caches.passwords.get_or_init(|| self.watch("type=Opaque")).await;
         }
+        for affected in blocking(|| caches.precedence.observe(caches, key)) {
+            self.queue.add(affected, "ListenerSet");
+        }
         Ok(Some((Arc::clone(&self.caches), key.clone(), now())))
     }
 
     fn plan((caches, key, now): &Self::Observed) -> Vec<Write> {
-        // Regular expressions and keys take a while, and other controllers share the workers.
-        match Handle::current().runtime_flavor() {
-            RuntimeFlavor::MultiThread => tokio::task::block_in_place(|| plan(caches, key, *now)),
-            _ => plan(caches, key, *now),
-        }
+        blocking(|| plan(caches, key, *now))
     }
 
     async fn apply(&self, key: &Key, _: &Self::Observed, plan: &Vec<Write>) -> Result<(), Error> {

@@ -1,3 +1,5 @@
+mod triggers;
+
 use std::convert::Infallible;
 
 use jiff::Timestamp;
@@ -436,6 +438,8 @@ async fn listener_sets_get_only_what_is_allowed_and_free() {
         put(&caches.sets, key, json!({"spec": {"parentRef": parent, "listeners": listeners}}));
         let (namespace, name) = key.split_once('/').unwrap();
         let key = Key::ListenerSet(ObjectKey::new(namespace, name));
+        caches.precedence.invalidate(&ObjectKey::new("b", "front"));
+        caches.precedence.observe(&caches, &key);
         let (status, accepted) =
             (status(&caches, &key), |it: &Value| it["conditions"][0]["reason"].as_str().unwrap().to_owned());
         let listeners = Vec::from_iter(items(&status["listeners"]).map(accepted));

@@ -8,17 +8,17 @@ use skep_informer::{Change, Informer};
 use skep_reconcile::WorkQueue;
 
 use super::api::{BackendTLSPolicy, Gateway, ListenerSet, Route};
-use super::caches::{Caches, MADE, service_of};
+use super::caches::{Caches, MADE, rank, service_of};
 use super::condition::holds;
 use super::key::Key;
-use super::listeners::{self, Claims};
+use super::route::Rivals;
 use super::routes::RouteKind;
-use super::{backend_tls, exposure, hosts, listener_set, proxies, route};
+use super::{backend_tls, exposure, hosts, proxies, route};
 use crate::objects::{ObjectKey, Objects, Writable, name, namespace};
 
 /// Adds keys to the queue.
 struct Waker<'a> {
-    caches: &'a Caches,
+    caches: &'a Arc<Caches>,
     queue: &'a WorkQueue<Key>,
     cause: &'static str,
 }
@@ -63,15 +63,26 @@ impl Waker<'_> {
             self.route(kind, route);
             if is_moved {
                 self.parents(route);
-                route::rivals(self.caches, kind, route)
-                    .for_each(|(kind, rival)| self.key(Key::Route(kind, rival.key())));
+                self.route_rivals(kind, route);
             }
         }
+    }
+
+    /// The routes from which an accepted route can take a hostname. Many are searched in the
+    /// background.
+    fn route_rivals(&self, kind: RouteKind, route: &Route) {
+        let Some(rivals) = Rivals::of(kind, route).filter(|_| route::is_accepted(route)) else { return };
+        let (caches, own) = (Arc::clone(self.caches), rank(&route.metadata));
+        self.queue.add_selecting(&route.metadata, rivals.candidates(&caches), self.cause, move |_| {
+            let younger = rivals.find(&caches, |it| rank(&it.metadata) > own);
+            younger.iter().map(|it| Key::Route(rivals.kind, it.key())).collect()
+        });
     }
 
     /// The Gateway, its ListenerSets, and the routes of both.
     fn gateway(&self, gateway: &Gateway) {
         let key = ObjectKey::of(gateway);
+        self.caches.precedence.invalidate(&key);
         self.users(&format!("Gateway/{key}"));
         self.sets_of(&key).iter().for_each(|set| self.users(&format!("ListenerSet/{}", ObjectKey::of(&**set))));
         self.key(Key::Gateway(key));
@@ -87,23 +98,13 @@ impl Waker<'_> {
         self.key(Key::Gateway(set.spec.parent_ref.key(namespace(set))));
     }
 
-    /// Also the ListenerSets that conflict with it, and its routes if it `is_new`.
+    /// Also its routes if it `is_new`. The reconcile finds the other ListenerSets that it affects.
     fn set_change(&self, set: &ListenerSet, is_new: bool) {
-        self.set(set);
-        let gateway = set.spec.parent_ref.key(namespace(set));
-        if self.caches.own_gateway(&gateway).is_some_and(|it| listeners::allows(self.caches, &it, set)) {
-            let mut claims = Claims::default();
-            claims.add_all(&set.spec.listeners);
-            let conflicts =
-                |other: &&Arc<ListenerSet>| other.spec.listeners.iter().any(|it| claims.conflict(it).is_some());
-            self.sets_of(&gateway).iter().filter(conflicts).for_each(|other| self.set(other));
-        } else if is_new {
-            // It may have been allowed before.
-            self.sets_of(&gateway).iter().filter(|it| listener_set::has_conflict(it)).for_each(|other| self.set(other));
-        }
         if is_new {
+            self.caches.precedence.invalidate(&set.spec.parent_ref.key(namespace(set)));
             self.users(&format!("ListenerSet/{}", ObjectKey::of(set)));
         }
+        self.set(set);
     }
 
     /// The policy, and what uses its Services.
@@ -121,7 +122,7 @@ impl Waker<'_> {
 
     /// Everything with this index key, except policies.
     fn users(&self, used: &str) {
-        let Caches { gateways_using, sets_using, routes, ingresses_using, .. } = self.caches;
+        let Caches { gateways_using, sets_using, routes, ingresses_using, .. } = &**self.caches;
         for gateway in gateways_using.get(used).iter().map(|it| ObjectKey::of(it.as_ref())) {
             // Their parts have the Gateway's CAs and client certificate.
             self.sets_of(&gateway).iter().for_each(|set| self.set(set));
@@ -174,7 +175,7 @@ impl Waker<'_> {
         self.users(&used);
         self.policies(&used);
         let Some(key) = change.each().find_map(|service| Key::of(&service.metadata)) else { return };
-        if key == Key::Ingresses {
+        if key == Key::Ingresses && matters(change, |old, new| exposure::facts(old) != exposure::facts(new)) {
             self.ingresses();
         }
         self.key(key);
@@ -219,9 +220,10 @@ fn matters<K>(change: &Change<K>, differs: impl Fn(&K, &K) -> bool) -> bool {
     change.old.as_ref().zip(change.new.as_ref()).is_none_or(|(old, new)| differs(old, new))
 }
 
-/// Whether the spec or the annotations differ.
+/// Whether the UID, the spec or the annotations differ.
 fn is_edited<K: Writable>(old: &K, new: &K) -> bool {
-    (old.meta().generation, &old.meta().annotations) != (new.meta().generation, &new.meta().annotations)
+    old.meta().uid != new.meta().uid
+        || (old.meta().generation, &old.meta().annotations) != (new.meta().generation, &new.meta().annotations)
 }
 
 pub(super) fn watch(caches: &Arc<Caches>, queue: &WorkQueue<Key>) {
