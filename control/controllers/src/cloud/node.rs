@@ -20,6 +20,8 @@ const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
 const SHUT_DOWN: &str = "node.cloudprovider.kubernetes.io/shutdown";
 /// The annotation with the addresses that the node itself uses.
 const PROVIDED_IPS: &str = "alpha.kubernetes.io/provided-node-ip";
+/// The label of a node whose provider ID the cloud has confirmed. A node cannot set it.
+const CONFIRMED: &str = "node-restriction.kubernetes.io/provider-id-confirmed";
 /// The polling intervals for ready and for unready nodes.
 const READY_PERIOD: Duration = Duration::from_mins(5);
 const UNREADY_PERIOD: Duration = Duration::from_secs(10);
@@ -31,7 +33,14 @@ pub(crate) async fn run<P: Provider>(context: Context, provider: P) {
     let (nodes, queue) = (Objects::<Node>::cluster(&context.informers), context.queue::<Controller<P>>("cloud_node"));
     let keys = queue.clone();
     nodes.informer().on_change(move |change| {
-        let facts = |node: &Node| (is_ready(node), has_taint(node, UNINITIALIZED), provided_ips(node).join(","));
+        let facts = |node: &Node| {
+            (
+                is_ready(node),
+                has_taint(node, UNINITIALIZED),
+                provided_ips(node).join(","),
+                node.spec.as_ref().and_then(|spec| spec.provider_id.clone()),
+            )
+        };
         if let Some(node) = change.new.as_deref().filter(|new| change.old.as_deref().map(facts) != Some(facts(new))) {
             keys.add(ObjectKey::of(node), "Node");
         }
@@ -57,6 +66,10 @@ fn has_taint(node: &Node, key: &str) -> bool {
     node.spec.iter().flat_map(|spec| spec.taints.iter().flatten()).any(|taint| taint.key == key)
 }
 
+pub(super) fn is_confirmed(node: &Node) -> bool {
+    node.labels().contains_key(CONFIRMED)
+}
+
 fn provided_ips(node: &Node) -> Vec<&str> {
     node.annotations().get(PROVIDED_IPS).into_iter().flat_map(|list| list.split(',')).collect()
 }
@@ -77,11 +90,16 @@ fn addresses(node: &Node, instance: &Instance) -> Vec<NodeAddress> {
 
 fn plan(node: &Node, instance: &Instance) -> Plan {
     let is_new = has_taint(node, UNINITIALIZED);
+    let mut wanted = node.clone();
+    let was_confirmed = wanted.metadata.labels.as_mut().and_then(|labels| labels.remove(CONFIRMED)).is_some();
     if instance.gone {
         // A new instance may not be visible in the cloud's API yet.
-        return if is_ready(node) || is_new { Plan::Nothing } else { Plan::Delete };
+        return match is_ready(node) || is_new {
+            true if was_confirmed => Plan::Become(Box::new(wanted)),
+            true => Plan::Nothing,
+            false => Plan::Delete,
+        };
     }
-    let mut wanted = node.clone();
     wanted.status.get_or_insert_default().addresses = Some(addresses(node, instance)).filter(|all| !all.is_empty());
     let labels = [
         ("topology.kubernetes.io/zone", &instance.zone),
@@ -92,7 +110,9 @@ fn plan(node: &Node, instance: &Instance) -> Plan {
         wanted.labels_mut().insert(key.to_owned(), value.clone());
     }
     let spec = wanted.spec.get_or_insert_default();
-    spec.provider_id.get_or_insert_with(|| instance.provider_id.clone());
+    if *spec.provider_id.get_or_insert_with(|| instance.provider_id.clone()) == instance.provider_id {
+        wanted.metadata.labels.get_or_insert_default().insert(CONFIRMED.to_owned(), "true".to_owned());
+    }
     let is_down = instance.shut_down && !is_ready(node);
     let mut taints = spec.taints.take().unwrap_or_default();
     taints.retain(|taint| taint.key != UNINITIALIZED && (is_down || taint.key != SHUT_DOWN));
@@ -163,5 +183,41 @@ impl<P: Provider> Reconciler for Controller<P> {
             _ if is_ready(node) && !has_taint(node, UNINITIALIZED) => Requeue::After(READY_PERIOD),
             _ => Requeue::After(UNREADY_PERIOD),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::cloud::client::{self, v1};
+    use crate::cloud::plugin::with_backends;
+
+    #[tokio::test]
+    async fn an_unconfirmed_provider_id_does_not_fail_load_balancers() {
+        let node = |id: &str| {
+            let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+            let node = json!({"metadata": {"name": id}, "spec": {"providerID": id}, "status": status});
+            Arc::new(skep_codec::from_value::<Node>(node).unwrap())
+        };
+        let checked = |node: Arc<Node>, id: &str, gone| match plan(
+            &node,
+            &Instance { provider_id: id.to_owned(), gone, ..Instance::default() },
+        ) {
+            Plan::Become(node) => Arc::from(node),
+            _ => node,
+        };
+        let cloud = |nodes: Vec<v1::Node>| async move {
+            let ids: String = nodes.into_iter().map(|node| node.provider_id).collect();
+            if ids.contains('x') { Err(client::Error { method: "test", message: ids }) } else { Ok(ids) }
+        };
+        let good = checked(node("a"), "a", false);
+        for bad in [node("x"), checked(node("x"), "b", false), checked(checked(node("x"), "x", false), "", true)] {
+            assert_eq!(with_backends(vec![bad, good.clone()], cloud).await.unwrap(), "a");
+        }
+        // After an upgrade, nodes stay backends before they are confirmed.
+        assert_eq!(with_backends(vec![node("b"), good], cloud).await.unwrap(), "ab");
+        assert!(with_backends(vec![node("b"), node("x")], cloud).await.is_err());
     }
 }

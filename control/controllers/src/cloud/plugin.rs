@@ -1,10 +1,13 @@
 //! The provider that calls a plugin.
 
+use std::sync::Arc;
+
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Service};
 use skep_reconcile::WorkQueue;
 
 use super::client::v1::{self, Capabilities, Empty, Instance, Route};
 use super::client::{self, Plugin};
+use super::node::is_confirmed;
 use super::{Balancer, Provider};
 use crate::context::Context;
 use crate::error::Error;
@@ -30,9 +33,31 @@ pub(crate) fn describe(node: &Node) -> v1::Node {
     }
 }
 
-/// The node, if it is a load balancer backend. Its health is left to the load balancer's checks.
-fn as_backend(node: &Node) -> Option<v1::Node> {
-    Some(describe(node)).filter(|described| !described.provider_id.is_empty() && takes_load_balancers(node))
+/// The node, if it is a load balancer backend, and whether it is confirmed. Its health is left to
+/// the load balancer's checks.
+fn as_backend(node: &Node) -> Option<(v1::Node, bool)> {
+    let described = describe(node);
+    (!described.provider_id.is_empty() && takes_load_balancers(node)).then(|| (described, is_confirmed(node)))
+}
+
+/// Calls the plugin with all backends, and if that fails, with the confirmed ones. The others are
+/// tried first, since a good node is unconfirmed until the node controller has reached it.
+pub(super) async fn with_backends<T, F: Future<Output = Result<T, client::Error>>>(
+    nodes: Vec<Arc<Node>>,
+    call: impl Fn(Vec<v1::Node>) -> F,
+) -> Result<T, client::Error> {
+    let mut all: Vec<_> = nodes.into_iter().filter_map(|node| as_backend(&node)).collect();
+    all.sort_by(|a, b| a.0.name.cmp(&b.0.name));
+    let result = call(all.iter().map(|(node, _)| node.clone()).collect()).await;
+    let (confirmed, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, is_confirmed)| *is_confirmed);
+    match (result, others.first()) {
+        (Err(error), Some((first, _))) if !confirmed.is_empty() => {
+            let (nodes, first) = (others.len(), &first.name);
+            tracing::warn!(%error, nodes, first, "load balancer call failed; retrying without unconfirmed nodes");
+            call(confirmed.into_iter().map(|(node, _)| node).collect()).await
+        }
+        (result, _) => result,
+    }
 }
 
 impl Cloud {
@@ -40,10 +65,8 @@ impl Cloud {
         Self { plugin, nodes: Objects::cluster(&context.informers), services: Objects::namespaced(&context.informers) }
     }
 
-    fn load_balancer(&self, service: &Service) -> v1::LoadBalancer {
+    fn load_balancer(service: &Service, nodes: Vec<v1::Node>) -> v1::LoadBalancer {
         let spec = service.spec.clone().unwrap_or_default();
-        let mut nodes: Vec<v1::Node> = self.nodes.all().iter().filter_map(|node| as_backend(node)).collect();
-        nodes.sort_by(|a, b| a.name.cmp(&b.name));
         let ports = spec.ports.into_iter().flatten().map(|port| v1::Port {
             protocol: port.protocol.unwrap_or_default(),
             port: port.port,
@@ -106,8 +129,8 @@ impl Provider for Cloud {
     }
 
     async fn ensure_load_balancer(&self, service: &Service) -> Result<Balancer, Error> {
-        let status: v1::LoadBalancerStatus =
-            self.plugin.call("EnsureLoadBalancer", self.load_balancer(service)).await?;
+        let call = |nodes| self.plugin.call("EnsureLoadBalancer", Self::load_balancer(service, nodes));
+        let status: v1::LoadBalancerStatus = with_backends(self.nodes.all(), call).await?;
         if status.ingress.is_empty() {
             let message = "response has no ingress yet".to_owned();
             return Err(client::Error { method: "EnsureLoadBalancer", message }.into());
@@ -122,6 +145,7 @@ impl Provider for Cloud {
     }
 
     async fn delete_load_balancer(&self, service: &Service) -> Result<(), Error> {
-        Ok(self.plugin.call("DeleteLoadBalancer", self.load_balancer(service)).await.map(|Empty {}| ())?)
+        let call = |nodes| self.plugin.call("DeleteLoadBalancer", Self::load_balancer(service, nodes));
+        Ok(with_backends(self.nodes.all(), call).await.map(|Empty {}| ())?)
     }
 }
