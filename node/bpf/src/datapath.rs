@@ -39,6 +39,8 @@ pub struct Datapath {
     /// Locked after `state`, if both are.
     inspector: RwLock<Arc<Inspector>>,
     state: Mutex<State>,
+    /// Held during a policy transaction, and taken before `state`.
+    pub(crate) policy_writer: Mutex<()>,
     following: Arc<AtomicBool>,
     _lock: Flock<File>,
 }
@@ -130,6 +132,7 @@ impl Datapath {
             sizes: options.sizes,
             inspector: RwLock::new(Arc::new(inspector)),
             state: Mutex::new(state),
+            policy_writer: Mutex::default(),
             following: Arc::default(),
             _lock: lock,
         })
@@ -401,7 +404,7 @@ impl Datapath {
 
     /// Replaces a full map by a larger one, under traffic. Packets see the old map or a complete
     /// copy. All programs are loaded again, which takes as long as at the start.
-    fn grow(&self, state: &mut State, full: Full) -> Result<(), Error> {
+    pub(crate) fn grow(&self, state: &mut State, full: Full) -> Result<(), Error> {
         let start = Instant::now();
         let entries = grow::replace(&self.pins, &self.inspect(), full.clone())?;
         // Loading takes most of the time. If one of these fails, the next attempt reports it.

@@ -5,6 +5,7 @@ mod transaction;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::PoisonError;
 use std::time::Instant;
 
 use skep_abi::{
@@ -37,10 +38,8 @@ impl Datapath {
     pub fn apply_policy(&self, delta: &PolicyDelta, state: &PolicyState) -> Result<Applied, Error> {
         let start = Instant::now();
         let plan = PolicyPlan::of_delta(delta);
-        self.with_growth(|held, inspector| {
-            inspector.check_fit(state)?;
-            write(held, &inspector.maps, &plan)
-        })?;
+        let _writer = self.policy_writer.lock().unwrap_or_else(PoisonError::into_inner);
+        while !self.write_policy(&plan, state)? {}
         Ok(Applied { ops: plan.ops(), rows: plan.rows.len(), frontends: 0, took: start.elapsed() })
     }
 
@@ -50,17 +49,37 @@ impl Datapath {
     /// As for [`Datapath::apply_policy`].
     pub fn sync_policy(&self, state: &PolicyState) -> Result<Applied, Error> {
         let start = Instant::now();
-        let plan = self.with_growth(|held, inspector| {
-            inspector.check_fit(state)?;
-            let plan = PolicyPlan::of_state(state, &inspector.policy_dump()?);
-            write(held, &inspector.maps, &plan)?;
-            // Endpoints that come later get their flags from here.
-            let flags = PolicyPlan::of_state(state, &PolicyDump::default()).endpoints;
-            held.enforced = flags.into_iter().collect();
-            Ok(plan)
+        let _writer = self.policy_writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let plan = loop {
+            let plan = PolicyPlan::of_state(state, &self.inspect().policy_dump()?);
+            if self.write_policy(&plan, state)? {
+                break plan;
+            }
+        };
+        // Endpoints that come later get their flags from here, and some may have come meanwhile.
+        let all = PolicyPlan::of_state(state, &PolicyDump::default());
+        self.with_growth(|held, inspector| {
+            held.enforced = all.endpoints.iter().copied().collect();
+            set_flags(&inspector.maps, &all, !ENFORCED)
         })?;
         self.complete(TableSet::Policy)?;
         Ok(Applied { ops: plan.ops(), rows: plan.rows.len(), frontends: 0, took: start.elapsed() })
+    }
+
+    /// Applies a plan. `false` if a map had to grow, and nothing is committed. Services and pods do
+    /// not wait for the rows, whose maps nothing else writes or replaces.
+    fn write_policy(&self, plan: &PolicyPlan, state: &PolicyState) -> Result<bool, Error> {
+        let is_unsettled = self.with_growth(|held, inspector| {
+            inspector.check_fit(state)?;
+            before_commit(held, &inspector.maps, plan)
+        })?;
+        match if plan.versioned_changes() > 0 { self.inspect().maps.commit(plan) } else { Ok(()) } {
+            Err(Error::Full(full)) => return self.grow(&mut self.state(), full).map(|()| false),
+            committed => committed?,
+        }
+        self.with_growth(|held, inspector| after_commit(held, &inspector.maps, plan, is_unsettled))?;
+        self.inspect().maps.clean_up(plan)?;
+        self.with_growth(|_, inspector| remove_names(&inspector.maps, plan)).map(|()| true)
     }
 }
 
@@ -216,9 +235,9 @@ impl Inspector {
     }
 }
 
-/// Applies a plan. Around the commit, endpoints are enforced in the directions of both states. The
-/// generation follows the commit, so that flows are evaluated again by the new tables.
-fn write(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<(), Error> {
+/// Around the commit, endpoints are enforced in the directions of both states. Returns whether the
+/// last transaction was incomplete.
+fn before_commit(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<bool, Error> {
     let key = |id| NameKey { kind: NAME_POLICY, id };
     let names: Vec<_> = plan.names.iter().map(|(id, name)| (key(*id), Name::new(name))).collect();
     maps.names.put_all(&names)?;
@@ -231,9 +250,11 @@ fn write(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<(), Error>
     set_flags(maps, plan, !0)?;
     // The node has no rows unless a policy selects it, and would be isolated without them.
     plan.node.map_or(Ok(()), |flags| set_node_flags(state, maps, flags & state.config.node_policy()))?;
-    if plan.versioned_changes() > 0 {
-        maps.commit(plan)?;
-    }
+    Ok(is_unsettled)
+}
+
+/// The generation follows the commit, so that flows are evaluated again by the new tables.
+fn after_commit(state: &mut State, maps: &Maps, plan: &PolicyPlan, is_unsettled: bool) -> Result<(), Error> {
     plan.node.map_or(Ok(()), |flags| set_node_flags(state, maps, flags))?;
     set_flags(maps, plan, !ENFORCED)?;
     state.enforced.extend(plan.endpoints.iter().copied());
@@ -247,12 +268,15 @@ fn write(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<(), Error>
         maps.policy_state.put(&0, &PolicyEpoch { generation: held.generation.wrapping_add(1), seed })?;
     }
     state.is_policy_settled = true;
-    maps.clean_up(plan)?;
+    Ok(())
+}
+
+fn remove_names(maps: &Maps, plan: &PolicyPlan) -> Result<(), Error> {
     for pattern in &plan.removed_domains {
         maps.domains.delete(&Name::new(pattern))?;
     }
     for &id in &plan.removed_names {
-        maps.names.delete(&key(id))?;
+        maps.names.delete(&NameKey { kind: NAME_POLICY, id })?;
     }
     if !plan.removed_names.is_empty() {
         let gone: BTreeSet<u32> = plan.removed_names.iter().copied().collect();
