@@ -28,7 +28,7 @@ pub(crate) struct Services {
     slices: HashMap<ObjectName, SliceRecord>,
     /// The number of slices of each Service.
     slice_counts: HashMap<ObjectName, usize>,
-    /// The number of endpoints that have a pod as ready, by the pod and the [`service_key`]. A slice
+    /// The number of endpoints that have a pod as ready, by pod and [`service_key`]. A slice
     /// can name any UID, so it counts only in its own namespace.
     ready_in: HashMap<(u64, u64), usize>,
 }

@@ -79,7 +79,7 @@ impl Cursor {
         self.pending.as_ref().is_some_and(BTreeSet::is_empty) && self.done == self.taken
     }
 
-    /// The latest revision that the reader has written at least in part. `revision` is the replica's.
+    /// The latest revision that the reader has partly written. `revision` is the replica's.
     fn partial(&self, revision: u64) -> Partial {
         match self.partial.clone() {
             Some((number, partial))

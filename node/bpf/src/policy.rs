@@ -66,8 +66,8 @@ impl Datapath {
         Ok(Applied { ops: plan.ops(), rows: plan.rows.len(), frontends: 0, took: start.elapsed() })
     }
 
-    /// Applies a plan. `false` if a map had to grow, and nothing is committed. Services and pods do
-    /// not wait for the rows, whose maps nothing else writes or replaces.
+    /// Applies a plan. `false` if a map had to grow, and nothing is committed. Services do not wait
+    /// for the rows, whose maps nothing else writes or replaces.
     fn write_policy(&self, plan: &PolicyPlan, state: &PolicyState) -> Result<bool, Error> {
         let is_unsettled = self.with_growth(|held, inspector| {
             inspector.check_fit(state)?;
@@ -248,6 +248,7 @@ fn before_commit(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<bo
         maps.roll_back()?;
     }
     set_flags(maps, plan, !0)?;
+    plan.endpoints.iter().for_each(|&(address, flags)| *state.enforced.entry(address).or_default() |= flags);
     // The node has no rows unless a policy selects it, and would be isolated without them.
     plan.node.map_or(Ok(()), |flags| set_node_flags(state, maps, flags & state.config.node_policy()))?;
     Ok(is_unsettled)

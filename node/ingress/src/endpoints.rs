@@ -175,7 +175,9 @@ fn service(slice: &EndpointSlice) -> Vec<String> {
 
 /// The ready endpoints, or else the terminating ones that still serve. For a dual-stack Service
 /// only IPv4 is used, since the IPv6 endpoints are the same pods.
-fn usable(slices: &[(&EndpointSlice, u16)], read_max: usize) -> Vec<SocketAddr> {
+fn usable(slices: &[(&EndpointSlice, u16)], len_max: usize) -> Vec<SocketAddr> {
+    // The first ones may not be ready.
+    let read_max = len_max.saturating_mul(16);
     let mut all = Vec::new();
     let endpoints = slices.iter().flat_map(|port| port.0.endpoints.iter().flatten().map(move |it| (*port, it)));
     for ((slice, number), endpoint) in endpoints.take(read_max) {
@@ -189,7 +191,7 @@ fn usable(slices: &[(&EndpointSlice, u16)], read_max: usize) -> Vec<SocketAddr> 
     all.sort_unstable();
     all.dedup();
     let best = all.first().map(|(class, _)| *class);
-    all.into_iter().filter(|(class, _)| Some(*class) == best).map(|(_, address)| address).collect()
+    all.into_iter().filter(|(class, _)| Some(*class) == best).map(|(_, address)| address).take(len_max).collect()
 }
 
 #[cfg(test)]

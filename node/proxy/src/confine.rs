@@ -78,6 +78,7 @@ fn filter() -> Result<BpfProgram, BackendError> {
     let one_of = |argument, values: &[u32]| -> Result<Vec<_>, _> {
         values.iter().map(|value| rule(argument, SeccompCmpOp::Eq, *value)).collect()
     };
+    let is_zero = |argument| SeccompCondition::new(argument, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, 0);
     let mut rules: BTreeMap<_, _> = ALLOWED.iter().chain(ALLOWED_HERE).map(|call| (*call, Vec::new())).collect();
     let thread = libc::CLONE_THREAD.cast_unsigned();
     rules.extend([
@@ -86,7 +87,7 @@ fn filter() -> Result<BpfProgram, BackendError> {
         (libc::SYS_ioctl, one_of(1, &[libc::FIONBIO as u32, libc::FIONREAD as u32])?),
         (libc::SYS_prctl, one_of(0, &[libc::PR_SET_NAME.cast_unsigned()])?),
         // Only for the calling thread.
-        (libc::SYS_setpriority, one_of(1, &[0])?),
+        (libc::SYS_setpriority, vec![SeccompRule::new(vec![is_zero(0)?, is_zero(1)?])?]),
         (libc::SYS_clone, vec![rule(0, SeccompCmpOp::MaskedEq(thread.into()), thread)?]),
     ]);
     let refuse = SeccompAction::Errno(libc::ENOSYS.cast_unsigned());

@@ -30,7 +30,7 @@ const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 pub const HAS_POLICIES: &str = "network.skep.io/has-policies";
 
 /// The annotation of a Pod of another node, whose policies the model has not been given. A local
-/// sandbox with that name belongs to a deleted pod, and is unknown. Only the network stream sets it.
+/// sandbox with that name belongs to a deleted pod, and is unknown. Only the stream sets it.
 pub const ON_OTHER_NODE: &str = "network.skep.io/on-other-node";
 
 /// Policies, Pods and Namespaces, and the tables derived from them.

@@ -120,7 +120,7 @@ fn reason(cx: &Context, verdict: Verdict) -> Metric {
     }
 }
 
-/// Guesses who opened a TCP connection that is older than the policies. Each local end with policies
+/// Guesses who opened a TCP connection that is older than the policies. Each selected local end
 /// is asked, and two must agree, so that no pod decides which of another's rules apply.
 #[global]
 fn find_opener(skb: Skb, cx: &mut Context) -> Opener {
