@@ -76,14 +76,14 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let threads = 2 * std::thread::available_parallelism().map_or(1, usize::from);
     let mut filterset =
         format!("({}) & ({})", needs::filterset(args.has_long()), args.filterset.as_deref().unwrap_or("all()"));
-    let count = |filterset: &str| count(&binaries, filterset, args.name.as_deref());
+    let list = |filterset: &str| list(&binaries, filterset, args.name.as_deref());
+    let long = list(&long::filterset())?;
     let mut left = 0;
     if !args.has_long() {
-        left = count(&long::filterset())?;
+        left = long.lines().count();
         filterset = format!("({filterset}) - ({})", long::filterset());
-        nextest.env("SKEP_SHARED_CLUSTERS_ONLY", "1");
     }
-    let runs = |tests: &str| count(&format!("({filterset}) & ({tests})")).map(|count| count > 0);
+    let runs = |tests: &str| list(&format!("({filterset}) & ({tests})")).map(|tests| !tests.trim().is_empty());
     if runs(long::SIMULATIONS)? {
         step("compile the optimized simulation", optimize_simulation)?;
     }
@@ -110,6 +110,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         if args.name.is_none() {
             clusters.start(&artifacts)?;
             nextest.env("SKEP_SHARED_CLUSTER", CONCURRENT).env("SKEP_PROGRAM_POOL", PROGRAM_POOL);
+            nextest.env("SKEP_LONG_TESTS", long);
         }
     }
     let (passed, mut summary) = execute(&mut nextest)?;
@@ -179,11 +180,11 @@ fn optimize_simulation() -> Result<()> {
     shell::run(&mut command)
 }
 
-/// Counts the tests that match a filterset and a name.
-fn count(binaries: &Path, filterset: &str, name: Option<&str>) -> Result<usize> {
+/// The tests that match a filterset and a name, as lines of `BINARY TEST`.
+fn list(binaries: &Path, filterset: &str, name: Option<&str>) -> Result<String> {
     let mut list = cargo();
     list.args(["nextest", "list", "--message-format=oneline", "--filterset", filterset, "--binaries-metadata"]);
-    Ok(shell::read(list.arg(binaries).args(name))?.lines().count())
+    shell::read(list.arg(binaries).args(name))
 }
 
 /// Runs nextest. Returns whether all tests passed, and its summary line.

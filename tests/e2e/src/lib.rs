@@ -57,10 +57,13 @@ impl Drop for TestCluster {
     }
 }
 
-/// Keeps tests that start a cluster of their own out of the default tier.
+/// Keeps tests that start a cluster of their own out of the default tier, whichever tier runs.
 fn check_tier() -> Result<()> {
+    let (Ok(long), Ok(test)) = (std::env::var("SKEP_LONG_TESTS"), std::env::var("NEXTEST_TEST_NAME")) else {
+        return Ok(());
+    };
     ensure!(
-        std::env::var_os("SKEP_SHARED_CLUSTERS_ONLY").is_none(),
+        long.split_whitespace().any(|name| name == test),
         "this test starts its own cluster: use a shared one, or add the test to xtask/src/test/long.rs"
     );
     Ok(())

@@ -16,7 +16,8 @@ const END_TO_END: [&str; 7] = [
     // These fill its disk, its memory or its CPUs.
     "test(/^faults::.*full_disk/) | test(/^(room|pods::containers)::/)",
     // These start it with other flags, or with another clock.
-    "test(/^(clock|clouds|conntrack)::/) | test(/^policy_preview::a_(node_)?policy/) | test(dns::every_pod)",
+    "test(/^(clock|clouds|conntrack)::/) | test(/^policy_preview::a_(node_)?policy/) | test(dns::every_pod) \
+     | test(ingress::auth_urls_reach)",
     // These need another network.
     "test(balancing::weights) | test(/^fleet::(pods_reach_each_other_through|a_cluster_of_ipv6)/)",
 ];
