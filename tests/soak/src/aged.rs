@@ -23,7 +23,7 @@ use crate::connections::{self, Route};
 use crate::daemon::{Daemon, Role};
 use crate::report::Check;
 use crate::run::Run;
-use crate::trend::{self, Trend};
+use crate::trend::Trend;
 use crate::workload::{self, PORT, apply, kubectl};
 
 /// How often each resource must be seen at its end.
@@ -37,8 +37,10 @@ const REFUSING: &str = "ENDPOINTS=12,POD_NETNS=6,CONNECTIONS=8,TURNS=8,SVC_STATS
     NODE_ADDRS=16,ROUTE_MTU=8,LINKS=3";
 /// Maps that evict entries.
 const EVICTING: &str = "AFFINITY=64,UDP_ORIGIN=64,FRAGMENTS=64,RECENT=64,RESOLVED=64";
-/// Allowances for memory: the allocator's free lists, and the entries of a few connections.
-const DAEMON_SLACK_KIB: f64 = 4_096.0;
+/// Allowances for memory: the allocator's free lists, the stacks of idle threads, and the entries
+/// of a few connections.
+const HEAP_SLACK_KIB: f64 = 3_072.0;
+const STACKS_SLACK_KIB: f64 = 4_096.0;
 const MAPS_SLACK_KIB: f64 = 8.0;
 
 /// The node under test.
@@ -96,15 +98,18 @@ pub(crate) fn soak(run: &Run) -> Result<()> {
         node.outgrow(&mut daemon, scale)?;
         census.check(run)?;
     }
-    let (maps_kib, daemon_kib) = (node.maps_kib()?, node.daemon_kib()?);
+    let (maps_kib, [heap_kib, stacks_kib]) = (node.maps_kib()?, node.daemon_kib()?);
     for round in 0..TIMES {
         node.round(round)?;
         census.check(run)?;
-        eprintln!("soak: the daemon has {} KiB after round {}", node.daemon_kib()?, round + 1);
+        let [heap, stacks] = node.daemon_kib()?;
+        eprintln!("soak: after round {}, the daemon has {heap} KiB of heap and {stacks} KiB of stacks", round + 1);
     }
+    let [late_heap_kib, late_stacks_kib] = node.daemon_kib()?;
     for (name, early, late, slack) in [
         ("maps (KiB)", maps_kib, node.maps_kib()?, MAPS_SLACK_KIB),
-        ("node daemon (KiB)", daemon_kib, node.daemon_kib()?, DAEMON_SLACK_KIB),
+        ("daemon's heap (KiB)", heap_kib, late_heap_kib, HEAP_SLACK_KIB),
+        ("daemon's stacks (KiB)", stacks_kib, late_stacks_kib, STACKS_SLACK_KIB),
     ] {
         run.tally().memory.push(Trend { name: name.to_owned(), early, late, limit: early + slack });
     }
@@ -190,8 +195,22 @@ impl Node<'_> {
         self.run.fleet().netns(self.name)
     }
 
-    fn daemon_kib(&self) -> Result<f64> {
-        Ok(trend::memory_mib(self.run.fleet().node_pid(self.name)?).context("the daemon has ended")? * 1024.0)
+    /// The daemon's anonymous resident memory: all but its stacks, and its stacks. A stack keeps
+    /// the pages of the deepest call that its thread has made, and glibc caches unused stacks.
+    fn daemon_kib(&self) -> Result<[f64; 2]> {
+        let smaps = std::fs::read_to_string(format!("/proc/{}/smaps", self.run.fleet().node_pid(self.name)?))?;
+        let (mut kib, mut is_stack, mut is_guard) = ([0.0; 2], false, false);
+        for line in smaps.lines() {
+            match line.split_whitespace().collect::<Vec<_>>()[..] {
+                ["Anonymous:", size, _] => kib[usize::from(is_stack)] += size.parse::<f64>()?,
+                // A thread's stack follows its guard page.
+                [range, mode, ..] if range.contains('-') => {
+                    (is_stack, is_guard) = (is_guard || line.ends_with("[stack]"), mode == "---p");
+                }
+                _ => {}
+            }
+        }
+        Ok(kib)
     }
 }
 

@@ -110,7 +110,7 @@ pub(crate) fn sample_started(run: &Run, role: Role, pid: i32) {
 }
 
 /// The anonymous resident memory of a process.
-pub(crate) fn memory_mib(pid: i32) -> Option<f64> {
+fn memory_mib(pid: i32) -> Option<f64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next())?;
     Some(kib.parse::<f64>().ok()? / 1024.0)
