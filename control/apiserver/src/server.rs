@@ -130,7 +130,8 @@ impl ApiServer {
         let indexes = (Arc::clone(&authorizers), holders);
         let reviewers = (policies, webhooks, extensions);
         let admission = Admission::new(Arc::clone(&storage), indexes, reviewers, &registry, &options);
-        let writer = Arc::new(Writer { storage, admission, precedence: Default::default() });
+        let writer =
+            Arc::new(Writer { storage, admission, pacing: Default::default(), precedence: Default::default() });
         let restored = address::restore_all(&writer, &registry).await;
         restored.map_err(|error| Error::Bootstrap {
             kind: "ipaddresses",

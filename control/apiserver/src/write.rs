@@ -17,6 +17,7 @@ mod bounds;
 mod create;
 mod delete;
 mod managed_fields;
+mod pacing;
 mod precedence;
 mod update;
 
@@ -32,6 +33,7 @@ const ATTEMPTS_MAX: usize = 32;
 pub(crate) struct Writer {
     pub storage: Arc<Storage>,
     pub admission: Admission,
+    pub pacing: pacing::Pacing,
     pub precedence: precedence::Precedence,
 }
 

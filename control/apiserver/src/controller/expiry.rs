@@ -126,7 +126,8 @@ mod tests {
         let reviewers = (Policies::default(), Webhooks::default(), extensions);
         let admission =
             Admission::new(Arc::clone(&storage), Default::default(), reviewers, &registry, &crate::Options::new());
-        let writer = Arc::new(Writer { storage, admission, precedence: Default::default() });
+        let writer =
+            Arc::new(Writer { storage, admission, pacing: Default::default(), precedence: Default::default() });
         let events = Served::find(&registry, "", "v1", "events").unwrap();
         let event = serde_json::json!({
             "apiVersion": "v1", "kind": "Event", "metadata": {"name": "e"}, "involvedObject": {"namespace": "n"},

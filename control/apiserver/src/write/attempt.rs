@@ -170,8 +170,11 @@ async fn store(
         return Ok(Attempt::Written(Arc::clone(cached)));
     }
     let attempt = commit(writer, &attributes, current, new, &encoded, &held).await?;
-    if options.request.dry_run && part == Part::Main && matches!(attempt, Attempt::Written(_)) {
-        writer.admission.advise(&attributes, new).await;
+    if part == Part::Main && matches!(attempt, Attempt::Written(_)) {
+        match options.request.dry_run {
+            true => writer.admission.advise(&attributes, new).await,
+            false => writer.pacing.charge(&attributes, new),
+        }
     }
     Ok(attempt)
 }

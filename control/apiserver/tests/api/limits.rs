@@ -152,3 +152,21 @@ async fn large_requests_of_a_user_are_served_in_every_form() {
     assert!(list("?pretty=true", "application/json").await == serde_json::to_string_pretty(&plain).unwrap());
     assert!(serde_saphyr::from_str::<Value>(&list("", "application/yaml").await).unwrap() == plain);
 }
+
+#[tokio::test]
+async fn a_large_policy_delays_the_next_one_of_its_author() {
+    let listening = start().await;
+    let is_delayed = async |user: &str, query: &str, len: u16| {
+        let ports: Vec<_> = (1..=len).map(|port| json!({"port": port})).collect();
+        let rule = json!({"from": vec![json!({"podSelector": {}}); len.into()], "ports": ports});
+        let policy = json!({"metadata": {"generateName": "p"}, "spec": {"podSelector": {}, "ingress": [rule]}});
+        let path = format!("/apis/networking.k8s.io/v1/namespaces/default/networkpolicies{query}");
+        let response = connect(&listening, user).await.send_request(request("POST", &path, &policy)).await.unwrap();
+        assert_eq!(response.status(), StatusCode::CREATED);
+        response.headers().get_all("warning").iter().any(|it| it.to_str().unwrap().contains("was delayed"))
+    };
+    assert!(!is_delayed("a", "?dryRun=All", 70).await);
+    assert!(!is_delayed("a", "", 70).await);
+    let next = tokio::join!(is_delayed("a", "", 1), is_delayed("a", "?dryRun=All", 1), is_delayed("b", "", 1));
+    assert_eq!(next, (true, false, false));
+}

@@ -1,5 +1,6 @@
 //! The tenant's requests in the two phases of a round.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -117,11 +118,21 @@ impl<'a> Load<'a> {
 
     /// Sends the worst objects for a while, and deletes them. Returns each client's requests.
     pub(super) fn send_worst(&self, duration: Duration, sent: &mut Sent) -> Result<Vec<Vec<Entry>>> {
+        // The API delays large writes. The other clients go on meanwhile, since a quiet time would
+        // lower the probes' means.
+        let writers = Arc::new(());
         self.run_clients(sent, |index, sender| {
             let (target, first) = (&self.targets[self.clients[index].0][Phase::Worst as usize], self.clients[index].1);
             let interval = if first == Action::Request { REQUEST_INTERVAL } else { WRITE_INTERVAL };
             let (mut action, mut time) = (first, interval * index as u32 / self.clients.len() as u32);
-            while first != Action::Delete && time < duration && !skep_testkit::stopping() {
+            let writer = (first == Action::Create).then(|| Arc::clone(&writers));
+            let waits_for_writers = || writer.is_none() && Arc::strong_count(&writers) > 1;
+            while (time < duration || waits_for_writers()) && !skep_testkit::stopping() {
+                if first == Action::Delete {
+                    std::thread::sleep(REQUEST_INTERVAL);
+                    time = sender.began.elapsed();
+                    continue;
+                }
                 action = match (action, sender.send(target, action, time)?) {
                     (Action::Create, true) => Action::Update,
                     // Objects with immutable fields are replaced.
@@ -132,7 +143,7 @@ impl<'a> Load<'a> {
                 time = sender.began.elapsed().max(time + interval);
             }
             if matches!(first, Action::Create | Action::Delete) {
-                sender.send(target, Action::Delete, duration)?;
+                sender.send(target, Action::Delete, duration.max(sender.began.elapsed()))?;
             }
             Ok(())
         })

@@ -21,6 +21,7 @@ const NETWORKING: &str = "/apis/networking.k8s.io/v1/namespaces";
 
 pub(super) struct Stage {
     pub(super) schemas: Schemas,
+    pub(super) admin: Api,
     pub(super) tenant: Api,
     pub(super) neighbor: Api,
     /// A host outside the cluster.
@@ -42,7 +43,7 @@ impl Stage {
             let (moving_port, pod) = create_neighbor(&admin, &outside).await?;
             let gateway_port = create_tenant(&admin).await?;
             let schemas = Schemas::discover(&admin).await?;
-            Ok(Self { schemas, tenant, neighbor, outside, pod, moving_port, gateway_port })
+            Ok(Self { schemas, admin, tenant, neighbor, outside, pod, moving_port, gateway_port })
         })
     }
 

@@ -103,11 +103,12 @@ async fn short(server: &Inner, account: Account, mut call: Call, next: Next) -> 
     };
     let meter = server.limits.meter(account, size);
     let began = Instant::now();
+    let paced = server.writer.pacing.admit(&mut call).await?;
     let (turn, output) = (meter.turn().await?, Output::of_error(&call.headers));
     call.queued = began.elapsed();
     let owned = server.shared.upgrade().ok_or_else(|| ApiError::unavailable("the server is stopping"))?;
     let work = async move {
-        let _turn = turn;
+        let _turns = (paced, turn);
         match next.run(&owned, call).await {
             Err(error) if error.status().message.as_ref().is_some_and(|text| text.len() >= CHARGED_MESSAGE_LEN_MIN) => {
                 Ok(encoder::failed(&error, output))

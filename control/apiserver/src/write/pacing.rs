@@ -1,0 +1,222 @@
+//! Paces writes by the work that they cause on nodes, in proxies and in controllers (ADR 334).
+//!
+//! That work is estimated in entries of the nodes' tables. An account pays for a large object after
+//! it is stored: its next write of a network object in that namespace waits.
+
+use std::collections::HashMap;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde_json::Value;
+use skep_clock::InstantExt as _;
+use skep_https::{Account, Refusal};
+use skep_registry::Object;
+use skep_telemetry::{Component, Counter, Family, Labels};
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::Instant;
+
+use crate::admission::Attributes;
+use crate::request::Call;
+use crate::request::info::{Path, Verb};
+
+/// Entries a second in the large Services, NetworkPolicies, Ingresses, Gateways and routes that one
+/// user writes in one namespace, through one API server. Further writes of these kinds wait.
+#[doc(alias = "limit")]
+const ENTRIES_PER_SECOND: u32 = 500;
+/// Objects with up to this many entries cost nothing.
+const FREE_ENTRIES_MAX: usize = 128;
+/// The nodes' quotas bound the work for larger objects.
+const CHARGED_ENTRIES_MAX: usize = 5_000;
+/// A listener has a status, a port of a Service, a socket and keys.
+const LISTENER_ENTRIES: usize = 16;
+/// Concurrent writes can begin before any of them is charged. Nodes combine such writes.
+const DEBT_MAX: Duration = Duration::from_secs(20);
+/// Then a write gets 429.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+static PACED: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
+    let help = "Writes that waited because their user had written large network objects";
+    Component::ApiServer.registry().counters("skep_apiserver_paced_writes", help)
+});
+
+/// An account and a namespace. Writes wait before they are authorized, so they must share nothing
+/// with those of other accounts.
+type Key = (Account, String);
+
+/// Each charge removes the debts that are paid.
+#[derive(Default)]
+pub(crate) struct Pacing(Mutex<HashMap<Key, Debt>>);
+
+struct Debt {
+    paid_at: Instant,
+    /// Lets one waiting write pass at a time, since it may add to the debt.
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Debt {
+    fn is_open(&self) -> bool {
+        self.paid_at > Instant::now() || Arc::strong_count(&self.turn) > 1
+    }
+}
+
+impl Pacing {
+    /// Waits until a request may run. Keep the guard until it has.
+    pub(crate) async fn admit(&self, call: &mut Call) -> Result<Option<OwnedMutexGuard<()>>, Refusal> {
+        let Path::Resource(info) = &*call.info else { return Ok(None) };
+        let is_paced = matches!(info.verb, Verb::Create | Verb::Update | Verb::Patch)
+            && info.subresource.is_none()
+            && estimator(&info.group, &info.resource).is_some()
+            && !call.query.dry_run().unwrap_or_default();
+        let Some(namespace) = info.namespace.as_ref().filter(|_| is_paced) else { return Ok(None) };
+        let turn = self.wait(&(call.user.account(), namespace.clone())).await?;
+        if turn.is_some() {
+            PACED.get_or_create(&Labels::new()).inc();
+            call.warnings.add("this write was delayed, because you have just written large network objects here");
+        }
+        Ok(turn)
+    }
+
+    /// Charges an object that was stored.
+    pub(super) fn charge(&self, attributes: &Attributes<'_>, object: &dyn Object) {
+        let target = attributes.target;
+        if let Some(entries) = estimator(&target.served.group, &target.served.plural)
+            && let Some(namespace) = &target.namespace
+            && let account = attributes.request.user.account()
+            && !account.is_system()
+        {
+            self.add((account, namespace.clone()), entries(&object.to_value()["spec"]));
+        }
+    }
+
+    async fn wait(&self, key: &Key) -> Result<Option<OwnedMutexGuard<()>>, Refusal> {
+        let turn = self.0.lock().get(key).filter(|debt| debt.is_open()).map(|debt| Arc::clone(&debt.turn));
+        let Some(turn) = turn else { return Ok(None) };
+        let paid = async {
+            let turn = turn.lock_owned().await;
+            let paid_at = self.0.lock().get(key).map_or_else(Instant::now, |debt| debt.paid_at);
+            tokio::time::sleep_until(paid_at).await;
+            Some(turn)
+        };
+        let what = "entries a second in large network objects";
+        let refusal = |_| Refusal::new(what, "account", &key.0, ENTRIES_PER_SECOND as usize);
+        tokio::time::timeout(WAIT_TIMEOUT, paid).await.map_err(refusal)
+    }
+
+    fn add(&self, key: Key, entries: usize) {
+        if entries <= FREE_ENTRIES_MAX {
+            return;
+        }
+        let (mut debts, now) = (self.0.lock(), Instant::now());
+        debts.retain(|_, debt| debt.is_open());
+        let debt = debts.entry(key).or_insert_with(|| Debt { paid_at: now, turn: Arc::default() });
+        let cost = Duration::from_secs(entries.min(CHARGED_ENTRIES_MAX) as u64) / ENTRIES_PER_SECOND;
+        debt.paid_at = now.plus(debt.paid_at.duration_since(now).saturating_add(cost).min(DEBT_MAX));
+    }
+}
+
+/// The function that counts the entries in the `spec` of a resource.
+fn estimator(group: &str, resource: &str) -> Option<fn(&Value) -> usize> {
+    const NETWORKING: &str = "networking.k8s.io";
+    const GATEWAY: &str = "gateway.networking.k8s.io";
+    Some(match (group, resource) {
+        ("", "services") => service_entries,
+        (NETWORKING, "networkpolicies") => |spec| rows(&spec["ingress"], "from") + rows(&spec["egress"], "to"),
+        (NETWORKING, "ingresses") => |spec| sum(&spec["rules"], |it| len(&it["http"]["paths"])) + len(&spec["tls"]),
+        (GATEWAY, "gateways" | "listenersets") => {
+            |spec| sum(&spec["listeners"], |it| LISTENER_ENTRIES * len(&it["tls"]["certificateRefs"]))
+        }
+        (GATEWAY, _) if resource.ends_with("routes") => route_entries,
+        _ => return None,
+    })
+}
+
+fn service_entries(spec: &Value) -> usize {
+    let frontends = match spec["type"].as_str() {
+        Some("LoadBalancer") => 3,
+        Some("NodePort") => 2,
+        _ => 1,
+    };
+    let frontends = frontends * len(&spec["clusterIPs"]) + items(&spec["externalIPs"]).len();
+    len(&spec["ports"]) * frontends + items(&spec["loadBalancerSourceRanges"]).len()
+}
+
+/// Peers times ports. A range takes about one row for each bit of its length.
+fn rows(rules: &Value, peers: &str) -> usize {
+    let bits = |port: &Value| port["endPort"].as_u64()?.checked_sub(port["port"].as_u64()?)?.checked_ilog2();
+    sum(rules, |rule| {
+        sum(&rule[peers], |peer| 1 + items(&peer["ipBlock"]["except"]).len())
+            * sum(&rule["ports"], |port| 1 + bits(port).unwrap_or_default() as usize)
+    })
+}
+
+fn route_entries(spec: &Value) -> usize {
+    let rules = sum(&spec["rules"], |rule| len(&rule["matches"]).max(len(&rule["backendRefs"])));
+    len(&spec["parentRefs"]) * len(&spec["hostnames"]) * rules
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// An empty list is a wildcard, and counts as one.
+fn sum(list: &Value, entries: impl Fn(&Value) -> usize) -> usize {
+    items(list).iter().map(entries).sum::<usize>().max(1)
+}
+
+fn len(list: &Value) -> usize {
+    items(list).len().max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn key(user: &str, namespace: &str) -> Key {
+        (Account::User(user.into()), namespace.to_owned())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_author_of_a_large_object_waits() {
+        let (pacing, began) = (Pacing::default(), Instant::now());
+        pacing.add(key("a", "x"), FREE_ENTRIES_MAX + 1);
+        pacing.add(key("b", "x"), FREE_ENTRIES_MAX);
+        for other in [key("b", "x"), key("a", "y")] {
+            assert!(pacing.wait(&other).await.unwrap().is_none());
+        }
+        pacing.wait(&key("a", "x")).await.unwrap().unwrap();
+        assert_eq!(began.elapsed(), Duration::from_millis(258));
+        pacing.add(key("b", "x"), usize::MAX);
+        assert_eq!(pacing.0.lock().len(), 1, "a paid debt is forgotten");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_writes_pay_for_each_other_until_they_time_out() {
+        let (pacing, began) = (Pacing::default(), Instant::now());
+        let write = async || {
+            let _turn = pacing.wait(&key("a", "x")).await.map_err(|refusal| refusal.to_string())?;
+            pacing.add(key("a", "x"), 4_500);
+            Ok(began.elapsed().as_secs())
+        };
+        let refusal = "too many entries a second in large network objects: the limit for user \"a\" is 500";
+        let written = futures::future::join_all([(); 5].map(|()| write())).await;
+        assert_eq!(written, [Ok(0), Ok(9), Ok(18), Ok(27), Err(refusal.to_owned())]);
+    }
+
+    #[test]
+    fn lists_multiply_as_they_do_on_nodes() {
+        let (networking, gateway, two) = ("networking.k8s.io", "gateway.networking.k8s.io", json!([{}, {}]));
+        let rule = json!({"to": [{}, {"ipBlock": {"except": two}}], "ports": [{}, {"port": 1, "endPort": 8}]});
+        for (group, resource, spec, expected) in [
+            ("", "services", json!({"type": "NodePort", "ports": two, "clusterIPs": two, "externalIPs": two}), 12),
+            (networking, "networkpolicies", json!({"ingress": two, "egress": [rule]}), 18),
+            (networking, "ingresses", json!({"rules": [{"http": {"paths": two}}, {}], "tls": two}), 5),
+            (gateway, "listenersets", json!({"listeners": two}), 32),
+            (gateway, "grpcroutes", json!({"parentRefs": two, "hostnames": two, "rules": [{"matches": two}]}), 8),
+        ] {
+            assert_eq!(estimator(group, resource).unwrap()(&spec), expected, "{resource}");
+        }
+    }
+}
