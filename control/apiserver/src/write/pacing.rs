@@ -8,9 +8,11 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde::Deserialize;
 use serde_json::Value;
 use skep_clock::InstantExt as _;
 use skep_https::{Account, Refusal};
+use skep_netmodel::Options;
 use skep_registry::Object;
 use skep_telemetry::{Component, Counter, Family, Labels};
 use tokio::sync::OwnedMutexGuard;
@@ -23,17 +25,21 @@ use crate::request::info::{Path, Verb};
 /// Entries a second in the large Services, NetworkPolicies, Ingresses, Gateways and routes that one
 /// user writes in one namespace, through one API server. Further writes of these kinds wait.
 #[doc(alias = "limit")]
-const ENTRIES_PER_SECOND: u32 = 500;
-/// Objects with up to this many entries cost nothing.
-const FREE_ENTRIES_MAX: usize = 128;
+const ENTRIES_PER_SECOND: u32 = 250;
+/// This much of each object costs nothing, so that any number of ordinary ones never waits.
+const FREE_ENTRIES: usize = 32;
 /// The nodes' quotas bound the work for larger objects.
-const CHARGED_ENTRIES_MAX: usize = 5_000;
+const CHARGED_ENTRIES_MAX: usize = 2_500;
 /// A listener has a status, a port of a Service, a socket and keys.
 const LISTENER_ENTRIES: usize = 16;
-/// Concurrent writes can begin before any of them is charged. Nodes combine such writes.
-const DEBT_MAX: Duration = Duration::from_secs(20);
+/// The Maglev table of one port of a Service.
+const TABLE_ENTRIES: usize = 24;
+/// Concurrent writes can begin before any of them is charged. This covers a namespace's quotas.
+const DEBT_MAX: Duration = Duration::from_secs(120);
 /// Then a write gets 429.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Further writes get 429. Waiting ones hold memory that their account needs in other namespaces.
+const WAITERS_MAX: usize = 32;
 
 static PACED: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
     let help = "Writes that waited because their user had written large network objects";
@@ -85,13 +91,16 @@ impl Pacing {
             && let account = attributes.request.user.account()
             && !account.is_system()
         {
-            self.add((account, namespace.clone()), entries(&object.to_value()["spec"]));
+            self.add((account, namespace.clone()), entries(&object.to_value()));
         }
     }
 
     async fn wait(&self, key: &Key) -> Result<Option<OwnedMutexGuard<()>>, Refusal> {
         let turn = self.0.lock().get(key).filter(|debt| debt.is_open()).map(|debt| Arc::clone(&debt.turn));
         let Some(turn) = turn else { return Ok(None) };
+        if Arc::strong_count(&turn) - 1 > WAITERS_MAX {
+            return Err(Refusal::new("delayed writes in one namespace", "account", &key.0, WAITERS_MAX));
+        }
         let paid = async {
             let turn = turn.lock_owned().await;
             let paid_at = self.0.lock().get(key).map_or_else(Instant::now, |debt| debt.paid_at);
@@ -104,41 +113,49 @@ impl Pacing {
     }
 
     fn add(&self, key: Key, entries: usize) {
-        if entries <= FREE_ENTRIES_MAX {
+        let entries = entries.saturating_sub(FREE_ENTRIES).min(CHARGED_ENTRIES_MAX);
+        if entries == 0 {
             return;
         }
         let (mut debts, now) = (self.0.lock(), Instant::now());
         debts.retain(|_, debt| debt.is_open());
         let debt = debts.entry(key).or_insert_with(|| Debt { paid_at: now, turn: Arc::default() });
-        let cost = Duration::from_secs(entries.min(CHARGED_ENTRIES_MAX) as u64) / ENTRIES_PER_SECOND;
+        let cost = Duration::from_secs_f64(entries as f64 / f64::from(ENTRIES_PER_SECOND));
         debt.paid_at = now.plus(debt.paid_at.duration_since(now).saturating_add(cost).min(DEBT_MAX));
     }
 }
 
-/// The function that counts the entries in the `spec` of a resource.
+/// The function that counts the entries in an object of a resource.
 fn estimator(group: &str, resource: &str) -> Option<fn(&Value) -> usize> {
     const NETWORKING: &str = "networking.k8s.io";
     const GATEWAY: &str = "gateway.networking.k8s.io";
     Some(match (group, resource) {
         ("", "services") => service_entries,
-        (NETWORKING, "networkpolicies") => |spec| rows(&spec["ingress"], "from") + rows(&spec["egress"], "to"),
-        (NETWORKING, "ingresses") => |spec| sum(&spec["rules"], |it| len(&it["http"]["paths"])) + len(&spec["tls"]),
+        (NETWORKING, "networkpolicies") => {
+            |it| rows(&it["spec"]["ingress"], "from") + rows(&it["spec"]["egress"], "to")
+        }
+        (NETWORKING, "ingresses") => {
+            |it| sum(&it["spec"]["rules"], |rule| len(&rule["http"]["paths"])) + len(&it["spec"]["tls"])
+        }
         (GATEWAY, "gateways" | "listenersets") => {
-            |spec| sum(&spec["listeners"], |it| LISTENER_ENTRIES * len(&it["tls"]["certificateRefs"]))
+            |it| sum(&it["spec"]["listeners"], |one| LISTENER_ENTRIES * len(&one["tls"]["certificateRefs"]))
         }
         (GATEWAY, _) if resource.ends_with("routes") => route_entries,
         _ => return None,
     })
 }
 
-fn service_entries(spec: &Value) -> usize {
+fn service_entries(service: &Value) -> usize {
+    let annotations = Deserialize::deserialize(&service["metadata"]["annotations"]).unwrap_or_default();
+    let (spec, is_hashed) = (&service["spec"], Options::parse(&annotations).0.algorithm.is_hashed());
+    let table = if is_hashed { TABLE_ENTRIES } else { 0 };
     let frontends = match spec["type"].as_str() {
         Some("LoadBalancer") => 3,
         Some("NodePort") => 2,
         _ => 1,
     };
-    let frontends = frontends * len(&spec["clusterIPs"]) + items(&spec["externalIPs"]).len();
-    len(&spec["ports"]) * frontends + items(&spec["loadBalancerSourceRanges"]).len()
+    let each = (frontends + table) * len(&spec["clusterIPs"]) + items(&spec["externalIPs"]).len();
+    len(&spec["ports"]) * each + items(&spec["loadBalancerSourceRanges"]).len()
 }
 
 /// Peers times ports. A range takes about one row for each bit of its length.
@@ -150,7 +167,8 @@ fn rows(rules: &Value, peers: &str) -> usize {
     })
 }
 
-fn route_entries(spec: &Value) -> usize {
+fn route_entries(route: &Value) -> usize {
+    let spec = &route["spec"];
     let rules = sum(&spec["rules"], |rule| len(&rule["matches"]).max(len(&rule["backendRefs"])));
     len(&spec["parentRefs"]) * len(&spec["hostnames"]) * rules
 }
@@ -181,13 +199,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_the_author_of_a_large_object_waits() {
         let (pacing, began) = (Pacing::default(), Instant::now());
-        pacing.add(key("a", "x"), FREE_ENTRIES_MAX + 1);
-        pacing.add(key("b", "x"), FREE_ENTRIES_MAX);
+        pacing.add(key("a", "x"), FREE_ENTRIES + 1);
+        pacing.add(key("b", "x"), FREE_ENTRIES);
         for other in [key("b", "x"), key("a", "y")] {
             assert!(pacing.wait(&other).await.unwrap().is_none());
         }
         pacing.wait(&key("a", "x")).await.unwrap().unwrap();
-        assert_eq!(began.elapsed(), Duration::from_millis(258));
+        assert_eq!(began.elapsed(), Duration::from_millis(4));
         pacing.add(key("b", "x"), usize::MAX);
         assert_eq!(pacing.0.lock().len(), 1, "a paid debt is forgotten");
     }
@@ -197,12 +215,21 @@ mod tests {
         let (pacing, began) = (Pacing::default(), Instant::now());
         let write = async || {
             let _turn = pacing.wait(&key("a", "x")).await.map_err(|refusal| refusal.to_string())?;
-            pacing.add(key("a", "x"), 4_500);
+            pacing.add(key("a", "x"), FREE_ENTRIES + 2_250);
             Ok(began.elapsed().as_secs())
         };
-        let refusal = "too many entries a second in large network objects: the limit for user \"a\" is 500";
+        let refusal = "too many entries a second in large network objects: the limit for user \"a\" is 250";
         let written = futures::future::join_all([(); 5].map(|()| write())).await;
         assert_eq!(written, [Ok(0), Ok(9), Ok(18), Ok(27), Err(refusal.to_owned())]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_waiting_writes_are_bounded() {
+        let pacing = Pacing::default();
+        pacing.add(key("a", "x"), FREE_ENTRIES + 1);
+        let waits = (0..=WAITERS_MAX).map(async |_| pacing.wait(&key("a", "x")).await.err().map(|it| it.to_string()));
+        let refusals = Vec::from_iter(futures::future::join_all(waits).await.into_iter().flatten());
+        assert_eq!(refusals, ["too many delayed writes in one namespace: the limit for user \"a\" is 32"]);
     }
 
     #[test]
@@ -216,7 +243,9 @@ mod tests {
             (gateway, "listenersets", json!({"listeners": two}), 32),
             (gateway, "grpcroutes", json!({"parentRefs": two, "hostnames": two, "rules": [{"matches": two}]}), 8),
         ] {
-            assert_eq!(estimator(group, resource).unwrap()(&spec), expected, "{resource}");
+            assert_eq!(estimator(group, resource).unwrap()(&json!({"spec": spec})), expected, "{resource}");
         }
+        let metadata = json!({"annotations": {"service.skep.io/lb-algorithm": "source-hash"}});
+        assert_eq!(service_entries(&json!({"metadata": metadata, "spec": {"ports": two}})), 50);
     }
 }
