@@ -120,7 +120,7 @@ impl Pacing {
         let (mut debts, now) = (self.0.lock(), Instant::now());
         debts.retain(|_, debt| debt.is_open());
         let debt = debts.entry(key).or_insert_with(|| Debt { paid_at: now, turn: Arc::default() });
-        let cost = Duration::from_secs_f64(entries as f64 / f64::from(ENTRIES_PER_SECOND));
+        let cost = skep_clock::seconds_f64(entries as f64 / f64::from(ENTRIES_PER_SECOND));
         debt.paid_at = now.plus(debt.paid_at.duration_since(now).saturating_add(cost).min(DEBT_MAX));
     }
 }
