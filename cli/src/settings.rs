@@ -618,6 +618,7 @@ impl Node {
             pods_max: self.kubelet.max_pods,
             resources: self.kubelet.resources()?,
             security: self.kubelet.security(),
+            pulls: self.kubelet.pulls()?,
             eviction: self.eviction.options()?,
             manifests_dir: self.pod_manifest_path.clone(),
             check_pod: skep_server::check_pod,

@@ -37,8 +37,12 @@ pub(crate) enum Peer {
     /// Needs root, micromamba and a JDK.
     Clients(clients::Args),
     /// Run the same pods under Skep and a kubelet, and compare their OCI specs, what their
-    /// containers see, their status and their events. Needs root and micromamba.
-    Node,
+    /// containers see, their status and their events. Then run histories of image pulls with
+    /// failures, rotations, outages and restarts. Needs root and micromamba.
+    Node {
+        /// `pods`, or names from xtask/src/compare/node/histories.yaml [default: all].
+        parts: Vec<String>,
+    },
     /// Run statsd, syslog, QUIC and a transparent proxy from Debian's packages through rollouts of
     /// their backends.
     Programs,
@@ -53,7 +57,7 @@ pub(crate) fn run(peer: &Peer) -> Result<()> {
         Peer::Api { rest } => api(rest),
         Peer::Dns => dns(),
         Peer::Clients(args) => clients::run(args),
-        Peer::Node => node::run(&install("kubernetes-node", KUBERNETES, "bin/kubelet")?),
+        Peer::Node { parts } => node::run(&install("kubernetes-node", KUBERNETES, "bin/kubelet")?, parts),
         Peer::Programs => programs::run(),
         Peer::Services(args) => services::run(args),
     }

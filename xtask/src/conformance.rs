@@ -23,6 +23,7 @@ use skep_testkit::cluster::{Artifacts, kubeconfig};
 use skep_testkit::fleet::{Fleet, Options};
 
 use crate::build::{self, Profile};
+use crate::registry::Registry;
 use crate::shell::say;
 use crate::steps::step;
 use crate::{cluster, paths, up};
@@ -87,6 +88,8 @@ pub(crate) struct Args {
 struct Run<'a> {
     suite: &'a Suite,
     kubectl: &'a Path,
+    /// The archive of the suite's images.
+    images: &'a Path,
     logs: &'a Path,
     limit: Duration,
     jobs: usize,
@@ -148,10 +151,11 @@ fn run_tests(
     let agnhost = args.agnhost.clone().unwrap_or_else(|| args.suite.with_file_name("agnhost"));
     ensure!(agnhost.exists(), "{} not found: pass --agnhost (see CONTRIBUTING.md)", agnhost.display());
     build::run(Profile::Dev)?;
+    Registry::install()?;
     let mut artifacts = cluster::artifacts(Profile::Dev)?;
     let archive = directory.join("images.tar");
     step("build the test images", || images::write(&archive, &suite.images()?, &agnhost))?;
-    artifacts.images.push(archive);
+    artifacts.images.push(archive.clone());
     artifacts.images.extend(args.images.iter().cloned());
 
     up::stop_on_signals()?;
@@ -164,6 +168,7 @@ fn run_tests(
     let run = Run {
         suite,
         kubectl: &artifacts.kubectl,
+        images: &archive,
         logs: &directory.join("logs"),
         limit: Duration::from_secs(args.limit),
         jobs: args.jobs.max(1),
@@ -189,6 +194,10 @@ impl Run<'_> {
         let node_args = vec!["--runtime-handler=test-handler=runc".to_owned()];
         let options = Options { nodes, node_args, ..Options::default() };
         let cluster = step(&format!("start the cluster {name}"), || Fleet::start(name, artifacts, options))?;
+        // For tests with the pull policy `Always`.
+        let registry = Registry::start(&cluster, 5000, &[])?;
+        let certs_dirs = cluster.nodes().into_iter().map(|node| cluster.node_dir(&node).join("containerd/certs.d"));
+        registry.publish(self.images, &Vec::from_iter(certs_dirs))?;
         let roomy = ["wait", "nodes", "--all", "--for=condition=DiskPressure=false", "--timeout=10s"];
         cluster.kubectl(&roomy).context("the disk of /var/lib/skep is nearly full; nodes will not accept pods")?;
         // Long tests mostly wait, and short ones are CPU-bound: half of the workers take the

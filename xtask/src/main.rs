@@ -21,6 +21,7 @@ mod kubectl;
 mod lint;
 mod package;
 mod paths;
+mod registry;
 mod release;
 mod rocksdb;
 #[cfg(test)]

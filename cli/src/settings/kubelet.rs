@@ -7,7 +7,10 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use k8s_openapi::api::core::v1::Taint;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use skep_noded::{CgroupDriver, ExternalCloud, OutsideRuntime, Reserved, ResourceOptions, SecurityOptions};
+use skep_noded::{
+    CgroupDriver, ExternalCloud, OutsideRuntime, PullOptions, PullVerification, Reserved, ResourceOptions,
+    SecurityOptions,
+};
 
 use super::duration;
 
@@ -71,6 +74,17 @@ pub(super) struct Kubelet {
     /// repeated.
     #[arg(long = "registry-mirror", value_name = "REGISTRY=URL", value_parser = mirror)]
     pub(super) registry_mirrors: Vec<(String, String)>,
+    /// Which images on the node a pod may use without credentials that can pull them.
+    #[arg(long, default_value = "NeverVerifyPreloadedImages", value_name = "POLICY")]
+    #[arg(value_parser = ["NeverVerify", "NeverVerifyPreloadedImages", "NeverVerifyAllowlistedImages", "AlwaysVerify"])]
+    image_pull_credentials_verification_policy: String,
+    /// The repositories for NeverVerifyAllowlistedImages: full names, or prefixes that end in /*.
+    #[arg(long, value_delimiter = ',', value_name = "NAME,…", value_parser = PullVerification::parse_pattern)]
+    preloaded_images_verification_allowlist: Vec<String>,
+    /// With containerd 1.6, cancel a pull that makes no progress for this long. Later versions have
+    /// their own timeout.
+    #[arg(long, default_value = "5m", value_parser = duration, value_name = "DURATION")]
+    image_pull_progress_timeout: Duration,
     /// A RuntimeClass handler and its runc-compatible binary, e.g. crun=crun. May be repeated.
     #[arg(long = "runtime-handler", value_name = "NAME=BINARY", value_parser = handler)]
     pub(super) runtime_handlers: Vec<(String, PathBuf)>,
@@ -126,6 +140,22 @@ impl Kubelet {
 
     pub(super) fn security(&self) -> SecurityOptions {
         SecurityOptions { seccomp_default: self.seccomp_default, unsafe_sysctls: self.allowed_unsafe_sysctls.clone() }
+    }
+
+    pub(super) fn pulls(&self) -> Result<PullOptions> {
+        let policy = self.image_pull_credentials_verification_policy.as_str();
+        let allowlist = self.preloaded_images_verification_allowlist.clone();
+        ensure!(
+            allowlist.is_empty() || policy == "NeverVerifyAllowlistedImages",
+            "--preloaded-images-verification-allowlist requires \
+             --image-pull-credentials-verification-policy NeverVerifyAllowlistedImages"
+        );
+        let verification = match policy {
+            "NeverVerify" => PullVerification::Never,
+            "NeverVerifyPreloadedImages" => PullVerification::Pulled,
+            _ => PullVerification::AllExcept(allowlist),
+        };
+        Ok(PullOptions { verification, progress_timeout: self.image_pull_progress_timeout })
     }
 
     pub(super) fn shutdown_stages(&self) -> Result<BTreeMap<i32, Duration>> {

@@ -32,8 +32,9 @@ exec "$@""#;
 /// A running kubelet. Its containers end with the fleet.
 pub struct Kubelet {
     process: Process,
+    command: Command,
     _containerd: Process,
-    _root: SharedMount,
+    root: SharedMount,
     /// The socket of its containerd.
     pub socket: PathBuf,
 }
@@ -87,7 +88,8 @@ impl Kubelet {
             "port": 10260, "healthzPort": 0, "podLogsDir": dir.join("logs"), "oomScoreAdj": 0,
             "makeIPTablesUtilChains": false, "evictionHard": {"memory.available": "100Mi"},
             "imageGCHighThresholdPercent": 100, "clusterDNS": ["10.96.0.10"], "clusterDomain": "cluster.local",
-            "featureGates": {"KubeletInUserNamespace": true, "EnvFiles": true},
+            "featureGates": {"KubeletInUserNamespace": true, "EnvFiles": true, "KubeletEnsureSecretPulledImages": true},
+            "serializeImagePulls": false, "registryPullQPS": 0,
         });
         fs::write(dir.join("config.json"), config.to_string())?;
         let mut command = fleet.on_node(&host, "unshare")?;
@@ -104,7 +106,30 @@ impl Kubelet {
         let is_ready = || fleet.kubectl(&["wait", "--for=condition=Ready", "--timeout=1s", "node", NODE]).is_ok();
         wait_until("the kubelet's Node", WITHIN, || Ok(is_ready()))
             .with_context(|| fs::read_to_string(dir.join("log")).unwrap_or_default())?;
-        Ok(Self { process, _containerd: containerd, _root: root, socket })
+        Ok(Self { process, _containerd: containerd, command, root, socket })
+    }
+
+    /// Kills the kubelet with SIGKILL, and starts it again.
+    ///
+    /// # Errors
+    /// It cannot be killed or started.
+    pub fn restart(&mut self) -> Result<()> {
+        self.process.child().kill()?;
+        self.process.child().wait()?;
+        self.process = Process::spawn(&mut self.command, WITHIN)?;
+        Ok(())
+    }
+
+    /// The kubelet's `--root-dir`.
+    #[must_use]
+    pub fn root_dir(&self) -> PathBuf {
+        self.root.0.clone()
+    }
+
+    /// The directory of its containerd's settings for registries.
+    #[must_use]
+    pub fn certs_dir(&self) -> PathBuf {
+        self.socket.with_file_name("certs.d")
     }
 
     /// The process ID of the kubelet.

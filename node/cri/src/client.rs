@@ -7,7 +7,9 @@ use tonic::transport::{Channel, Endpoint};
 use tracing::{Instrument as _, trace_span};
 
 use crate::containers::containers_client::ContainersClient;
+use crate::content::content_client::ContentClient;
 use crate::events::events_client::EventsClient;
+use crate::leases::leases_client::LeasesClient;
 use crate::snapshots::snapshots_client::SnapshotsClient;
 use crate::tasks::tasks_client::TasksClient;
 use crate::v1::image_service_client::ImageServiceClient;
@@ -89,7 +91,9 @@ fn code_name(code: tonic::Code) -> String {
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(crate) runtime: RuntimeServiceClient<Channel>,
-    image: ImageServiceClient<Channel>,
+    pub(crate) image: ImageServiceClient<Channel>,
+    pub(crate) content: ContentClient<Channel>,
+    pub(crate) leases: LeasesClient<Channel>,
     pub(crate) containers: ContainersClient<Channel>,
     pub(crate) events: EventsClient<Channel>,
     pub(crate) snapshots: SnapshotsClient<Channel>,
@@ -116,6 +120,8 @@ impl Client {
         Ok(Client {
             runtime: RuntimeServiceClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
             containers: ContainersClient::new(channel.clone()),
+            content: ContentClient::new(channel.clone()),
+            leases: LeasesClient::new(channel.clone()),
             events: EventsClient::new(channel.clone()),
             snapshots: SnapshotsClient::new(channel.clone()),
             tasks: TasksClient::new(channel.clone()),
@@ -141,20 +147,25 @@ macro_rules! calls {
                     if let Some(timeout) = timeout {
                         call.set_timeout(timeout);
                     }
-                    let span = trace_span!(
-                        "runtime",
-                        otel.kind = "client",
-                        otel.name = stringify!($request).trim_end_matches("Request"),
-                        rpc.system = "grpc",
-                    );
-                    let began = Instant::now();
-                    let answer = self.$service.clone().$name(call).instrument(span).await;
-                    metrics::observe(stringify!($name), began.elapsed(), answer.is_ok());
-                    Ok(answer.map_err(Box::new)?.into_inner())
+                    let method = stringify!($request).trim_end_matches("Request");
+                    observed(stringify!($name), method, self.$service.clone().$name(call)).await
                 }
             )*
         }
     };
+}
+
+/// Makes a call with its span and metrics.
+pub(crate) async fn observed<T>(
+    name: &str,
+    method: &str,
+    call: impl Future<Output = tonic::Result<tonic::Response<T>>>,
+) -> Result<T, Error> {
+    let span = trace_span!("runtime", otel.kind = "client", otel.name = method, rpc.system = "grpc");
+    let began = Instant::now();
+    let answer = call.instrument(span).await;
+    metrics::observe(name, began.elapsed(), answer.is_ok());
+    Ok(answer.map_err(Box::new)?.into_inner())
 }
 
 /// The timeout in the request, plus the usual deadline. The timeout comes from a pod, so it is
@@ -197,8 +208,6 @@ calls! { runtime:
 calls! { image:
     list_images(ListImagesRequest) -> ListImagesResponse: |_| Some(CALL_TIMEOUT);
     image_status(ImageStatusRequest) -> ImageStatusResponse: |_| Some(CALL_TIMEOUT);
-    // A pull has no deadline: the runtime cancels a pull that makes no progress.
-    pull_image(PullImageRequest) -> PullImageResponse: |_| None;
     remove_image(RemoveImageRequest) -> RemoveImageResponse: |_| Some(CALL_TIMEOUT);
     image_fs_info(ImageFsInfoRequest) -> ImageFsInfoResponse: |_| Some(CALL_TIMEOUT);
 }

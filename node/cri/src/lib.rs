@@ -20,6 +20,7 @@ mod metrics;
 mod mount;
 mod oci_spec;
 mod process;
+mod pull;
 mod slice;
 mod tree;
 mod view;
@@ -52,6 +53,18 @@ mod events {
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 mod tasks {
     tonic::include_proto!("containerd.services.tasks.v1");
+}
+
+/// The messages of containerd's content service, generated from `proto/`.
+#[allow(missing_docs, unreachable_pub, clippy::all)]
+mod content {
+    tonic::include_proto!("containerd.services.content.v1");
+}
+
+/// The messages of containerd's lease service, generated from `proto/`.
+#[allow(missing_docs, unreachable_pub, clippy::all)]
+mod leases {
+    tonic::include_proto!("containerd.services.leases.v1");
 }
 
 /// The longest path that fits into `sockaddr_un`, without the final zero.

@@ -60,11 +60,13 @@ impl Client {
     /// Removes a view that is not mounted any more.
     ///
     /// # Errors
-    /// The view is still in use. A missing view is not an error.
+    /// The view is still in use. A missing view is not an error, nor is a runtime without views.
     pub async fn remove_view(&self, key: &str) -> Result<(), Error> {
         let request = RemoveSnapshotRequest { snapshotter: SNAPSHOTTER.to_owned(), key: key.to_owned() };
         match self.snapshots.clone().remove(in_namespace(request)).await {
-            Err(status) if status.code() != tonic::Code::NotFound => Err(Box::new(status).into()),
+            Err(status) if !matches!(status.code(), tonic::Code::NotFound | tonic::Code::Unimplemented) => {
+                Err(Box::new(status).into())
+            }
             _ => Ok(()),
         }
     }

@@ -1,12 +1,15 @@
 //! Image pulls: whether to pull, the pull itself, and its failures.
 
 mod credentials;
+mod options;
 mod providers;
 mod pulls;
+mod records;
+mod reference;
 
 use std::collections::BTreeSet;
 use std::sync::PoisonError;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -18,8 +21,11 @@ use crate::pod::PodKey;
 use crate::pools::{PULLS, PULLS_OF_IMAGE};
 use crate::volume;
 
+use credentials::Credential;
+pub use options::{PullOptions, PullVerification};
 pub(crate) use providers::Providers;
 pub(crate) use pulls::Pulls;
+use reference::{repository, why_malformed, with_tag};
 
 /// An image that is on the node.
 #[derive(Debug)]
@@ -71,28 +77,16 @@ pub(crate) async fn ensure(
         missing("ImageInspectError", format!("Failed to inspect image \"{named}\": {error}"))
     })?;
     let credentials = credentials_for(context, pod, &reference).await;
-    let fingerprints: BTreeSet<String> = credentials.iter().map(credentials::fingerprint).collect();
-    let is_allowed = |image: &Image| {
-        let is_kept = context.options.eviction.kept_images.contains(&reference);
-        is_kept || context.pulls.allows(&reference, &image.id, &fingerprints)
-    };
-    let is_present = format!("Container image \"{named}\" already present on machine and can be accessed by the pod");
+    let logins: Vec<_> = credentials.iter().map(Credential::login).collect();
+    let is_allowed = |image: &v1::Image| context.pulls.allows(&repository(&reference), image, &logins);
     match (policy(container, &reference), held) {
-        (Policy::Never, Some(image)) if !is_allowed(&image) => {
-            let message = format!("image \"{named}\" was pulled with a credential that the pod does not have");
-            events.warning(pod, at, "ErrImageNeverPull", message.clone());
-            events.warning(pod, at, "Failed", "Error: ErrImageNeverPull");
-            Err(missing("ErrImageNeverPull", message))
+        (Policy::Never | Policy::IfNotPresent, Some(image)) if is_allowed(&image) => {
+            let text = format!("Container image \"{named}\" already present on machine and can be accessed by the pod");
+            events.normal(pod, at, "Pulled", text);
+            Ok(image.into())
         }
-        (Policy::Never, Some(image)) => {
-            events.normal(pod, at, "Pulled", is_present);
-            Ok(image)
-        }
-        (Policy::IfNotPresent, Some(image)) if is_allowed(&image) => {
-            events.normal(pod, at, "Pulled", is_present);
-            Ok(image)
-        }
-        (Policy::Never, None) => {
+        // The message does not reveal that another pod has pulled the image.
+        (Policy::Never, _) => {
             let message = format!("Container image \"{named}\" is not present with pull policy of Never");
             events.warning(pod, at, "ErrImageNeverPull", message.clone());
             events.warning(pod, at, "Failed", "Error: ErrImageNeverPull");
@@ -107,69 +101,95 @@ async fn pull(
     pod: &Pod,
     container: &Container,
     reference: &str,
-    credentials: Vec<v1::AuthConfig>,
+    credentials: Vec<Credential>,
     sandbox: &v1::PodSandboxConfig,
 ) -> Result<Image, ImageError> {
     let named = container.image.clone().unwrap_or_default();
     let at = Some(container.name.as_str());
     let events = &context.recorder;
     let key = backoff_key(&PodKey::of(pod), &named);
-    let began = Timestamp::now();
+    let queued = Instant::now();
     events.normal(pod, at, "Pulling", format!("Pulling image \"{named}\""));
     let failed = |error: String| {
         let now = Timestamp::now();
+        lock(context).remove_expired(now);
         let delay = lock(context).step(&key, now, now);
         events.warning(pod, at, "Failed", format!("Failed to pull image \"{named}\": {error}"));
         events.warning(pod, at, "Failed", "Error: ErrImagePull");
         ImageError { reason: "ErrImagePull", message: error, retry_at: now.plus(delay) }
     };
-    let remembered = |error: std::io::Error| failed(format!("failed to record the image pull: {error}"));
-    context.pulls.start(reference).map_err(remembered)?;
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let _permits = (PULLS_OF_IMAGE.acquire(&format!("{namespace}/{reference}")).await, PULLS.acquire(namespace).await);
-    let own = credentials.len();
-    let credentials = [credentials, context.providers.credentials(reference).await].concat();
-    let used = pull_with_any(context, reference, &credentials, sandbox).await.map_err(failed)?;
+    let began = Instant::now();
+    let image = pull_and_record(context, reference, credentials, sandbox).await.map_err(failed)?;
     lock(context).reset(&key);
-    let image = status(context, reference).await.ok().flatten();
-    if let Some(image) = &image {
-        // All pods may use an image that was pulled with the node's credentials.
-        let fingerprint = used.filter(|used| *used < own).map(|used| credentials::fingerprint(&credentials[used]));
-        context.pulls.succeed(reference, &image.id, fingerprint).map_err(remembered)?;
-    }
-    let took = Timestamp::now().duration_since(began);
-    let text = format!("Successfully pulled image \"{named}\" in {:.3}s", took.as_secs_f64());
+    let [took, total] = [began, queued].map(|since| since.elapsed().as_secs_f64());
+    let text = format!(
+        "Successfully pulled image \"{named}\" in {took:.3}s ({total:.3}s including waiting). Image size: {} bytes.",
+        image.size
+    );
     events.normal(pod, at, "Pulled", text);
-    image.ok_or_else(|| failed(format!("image {named} does not exist after a successful pull")))
+    Ok(image.into())
 }
 
-/// Pulls an image with the first credential that the registry accepts, and returns its index.
-/// Without credentials, pulls anonymously.
+/// Pulls an image with the pod's credentials or else the node's, and records who may use it.
+async fn pull_and_record(
+    context: &Context,
+    reference: &str,
+    of_pod: Vec<Credential>,
+    sandbox: &v1::PodSandboxConfig,
+) -> Result<v1::Image, String> {
+    let repository = repository(reference);
+    let of_node = credentials::matching(&credentials::of_node(&context.options.root_dir), &repository);
+    let all = [of_pod.clone(), of_node, context.providers.credentials(&repository).await].concat();
+    let pull = context.pulls.begin(&context.cri, &repository).await;
+    let pull = pull.map_err(|error| format!("failed to record the image pull: {error}"))?;
+    match pull_with_any(context, reference, &all, sandbox).await {
+        // Another pull may have moved the tag already.
+        Ok((image_ref, index)) => {
+            let image = status(context, &image_ref).await.map_err(|error| error.to_string())?;
+            let image = image.ok_or("the image does not exist after a successful pull")?;
+            pull.succeed(&image.id, of_pod.get(index).map(Credential::login)).await;
+            Ok(image)
+        }
+        Err(error) => {
+            pull.fail().await;
+            Err(error)
+        }
+    }
+}
+
+/// Pulls an image with the first credential that the registry accepts, or anonymously if there are
+/// none. Returns the runtime's name for the image, and the index of the attempt.
 async fn pull_with_any(
     context: &Context,
     reference: &str,
-    credentials: &[v1::AuthConfig],
+    credentials: &[Credential],
     sandbox: &v1::PodSandboxConfig,
-) -> Result<Option<usize>, String> {
+) -> Result<(String, usize), String> {
     let mut errors = Vec::new();
     for index in 0..credentials.len().max(1) {
-        let auth = credentials.get(index);
         let request = v1::PullImageRequest {
             image: Some(v1::ImageSpec { image: reference.to_owned(), ..v1::ImageSpec::default() }),
-            auth: auth.cloned(),
+            auth: credentials.get(index).map(|credential| credential.auth.clone()),
             sandbox_config: Some(sandbox.clone()),
         };
-        match context.cri.pull_image(request).await {
-            Ok(_) => return Ok(auth.map(|_| index)),
-            Err(error) => errors.push(error.to_string()),
+        let error = match context.cri.pull_image(request, context.options.pulls.progress_timeout).await {
+            Ok(pulled) => return Ok((pulled.image_ref, index)),
+            Err(error) => error,
+        };
+        errors.push(if error.code() == Some(tonic::Code::Unknown) { error.message() } else { error.to_string() });
+        // Another credential would wait just as long.
+        if error.is_timeout() {
+            break;
         }
     }
     errors.dedup();
-    Err(errors.join(", "))
+    Err(if errors.len() > 1 { format!("[{}]", errors.join(", ")) } else { errors.concat() })
 }
 
 /// The pod's `imagePullSecrets` credentials for an image. An event names unusable Secrets.
-async fn credentials_for(context: &Context, pod: &Pod, reference: &str) -> Vec<v1::AuthConfig> {
+async fn credentials_for(context: &Context, pod: &Pod, reference: &str) -> Vec<Credential> {
     let secrets = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
     let mut seen = BTreeSet::new();
     let names = secrets.map(|secret| &secret.name).filter(|name| !name.is_empty() && seen.insert(*name));
@@ -206,17 +226,22 @@ fn backoff_key(key: &PodKey, image: &str) -> String {
     format!("{}_{image}", key.uid)
 }
 
-async fn status(context: &Context, reference: &str) -> Result<Option<Image>, skep_cri::Error> {
+async fn status(context: &Context, reference: &str) -> Result<Option<v1::Image>, skep_cri::Error> {
     let image = Some(v1::ImageSpec { image: reference.to_owned(), ..v1::ImageSpec::default() });
-    let answer = context.cri.image_status(v1::ImageStatusRequest { image, verbose: false }).await?;
-    Ok(answer.image.map(|image| Image {
-        id: image.id,
-        user: match (image.uid, image.username.split(':').next().unwrap_or_default()) {
-            (Some(uid), _) => ImageUser::Id(uid.value),
-            (None, "") => ImageUser::Id(0),
-            (None, name) => name.parse().map_or_else(|_| ImageUser::Name(name.to_owned()), ImageUser::Id),
-        },
-    }))
+    Ok(context.cri.image_status(v1::ImageStatusRequest { image, verbose: false }).await?.image)
+}
+
+impl From<v1::Image> for Image {
+    fn from(image: v1::Image) -> Self {
+        Self {
+            id: image.id,
+            user: match (image.uid, image.username.split(':').next().unwrap_or_default()) {
+                (Some(uid), _) => ImageUser::Id(uid.value),
+                (None, "") => ImageUser::Id(0),
+                (None, name) => name.parse().map_or_else(|_| ImageUser::Name(name.to_owned()), ImageUser::Id),
+            },
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -233,90 +258,5 @@ fn policy(container: &Container, reference: &str) -> Policy {
         Some("IfNotPresent") => Policy::IfNotPresent,
         _ if reference.ends_with(":latest") => Policy::Always,
         _ => Policy::IfNotPresent,
-    }
-}
-
-/// Adds `:latest` to a reference that has neither tag nor digest. `None` if the reference is
-/// malformed.
-fn with_tag(image: &str) -> Option<String> {
-    let (rest, digest) = match image.split_once('@') {
-        Some((rest, digest)) => (rest, Some(digest)),
-        None => (image, None),
-    };
-    let name_at = rest.rfind('/').map_or(0, |at| at + 1);
-    let (path, tag) = match rest[name_at..].split_once(':') {
-        Some((_, tag)) => (&rest[..rest.len() - tag.len() - 1], Some(tag)),
-        None => (rest, None),
-    };
-    let mut parts: Vec<&str> = path.split('/').collect();
-    if parts.len() > 1 && is_host(parts[0]) {
-        let host = parts.remove(0);
-        if !host.chars().all(|c| c.is_ascii_alphanumeric() || ".:-[]".contains(c)) {
-            return None;
-        }
-    }
-    let component = |part: &&str| {
-        let edges = |c: Option<char>| c.is_some_and(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
-        let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._-".contains(c);
-        edges(part.chars().next()) && edges(part.chars().last()) && part.chars().all(inner) && !part.contains("..")
-    };
-    let word = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    let tag_fits =
-        |tag: &str| tag.len() <= 128 && tag.starts_with(word) && tag.chars().all(|c| word(c) || ".-".contains(c));
-    let digest_fits = |digest: &str| {
-        digest.split_once(':').is_some_and(|(kind, hex)| {
-            !kind.is_empty() && hex.len() >= 32 && hex.chars().all(|c| c.is_ascii_hexdigit())
-        })
-    };
-    let fits = parts.iter().all(component) && tag.is_none_or(tag_fits) && digest.is_none_or(digest_fits);
-    let complete = tag.is_some() || digest.is_some();
-    fits.then(|| if complete { image.to_owned() } else { format!("{image}:latest") })
-}
-
-/// Whether the first of several components of a reference names a registry.
-fn is_host(part: &str) -> bool {
-    part.contains(['.', ':']) || part == "localhost" || part.chars().any(char::is_uppercase)
-}
-
-/// The error of `github.com/distribution/reference` for a malformed reference.
-fn why_malformed(image: &str) -> String {
-    let (host, rest) = image.split_once('/').filter(|(first, _)| is_host(first)).unwrap_or(("docker.io", image));
-    let name = rest.split_once(':').map_or(rest, |(name, _)| name);
-    if !name.chars().any(char::is_uppercase) {
-        return "invalid reference format".to_owned();
-    }
-    let prefix = if host == "docker.io" && !rest.contains('/') { "library/" } else { "" };
-    format!("invalid reference format: repository name ({prefix}{name}) must be lowercase")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_repository_in_upper_case_is_named() {
-        assert!(why_malformed("Web:V1").ends_with("repository name (library/Web) must be lowercase"));
-        assert!(why_malformed("Host/a/Web").ends_with("repository name (a/Web) must be lowercase"));
-        assert_eq!(why_malformed("a b:V1"), "invalid reference format");
-    }
-
-    #[test]
-    fn completes_and_checks_references() {
-        let digest = format!("a@sha256:{}", "0".repeat(64));
-        for (image, expected) in [
-            ("busybox", Some("busybox:latest")),
-            ("busybox:1.36", Some("busybox:1.36")),
-            ("localhost:5000/a/b", Some("localhost:5000/a/b:latest")),
-            ("docker.io/library/a_b:v1", Some("docker.io/library/a_b:v1")),
-            (digest.as_str(), Some(digest.as_str())),
-            ("", None),
-            ("Upper", None),
-            ("a b", None),
-            ("a:", None),
-            ("a//b", None),
-            ("a@sha256:zz", None),
-        ] {
-            assert_eq!(with_tag(image).as_deref(), expected, "{image}");
-        }
     }
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
-const KUBELET_DIR: &str = "/var/lib/kubelet";
+pub(crate) const KUBELET_DIR: &str = "/var/lib/kubelet";
 /// The longest path that fits into `sockaddr_un`.
 const SOCKET_PATH_LEN_MAX: usize = 107;
 

@@ -59,6 +59,7 @@ mod volume;
 mod watches;
 
 pub use eviction::{Amount, EvictionOptions, Signal, Threshold, ThresholdError};
+pub use image::{PullOptions, PullVerification};
 pub use node::PodCidrTaken;
 pub use options::{CheckPod, CredentialProviders, ExternalCloud, Options, Reserved, ResourceOptions, SecurityOptions};
 pub use shutdown::Shutdown;

@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skep_https::{ClusterTrust, ServerTls};
 use tokio::sync::watch;
 
-use crate::{EvictionOptions, Shutdown, quantity};
+use crate::{EvictionOptions, PullOptions, Shutdown, quantity};
 
 /// Image credential provider plugins.
 #[derive(Clone, Debug)]
@@ -144,6 +144,8 @@ pub struct Options {
     pub resolv_conf: PathBuf,
     /// Image credential provider plugins.
     pub credential_providers: Option<CredentialProviders>,
+    /// The settings for image pulls.
+    pub pulls: PullOptions,
     /// Resource reservations, and CPU and memory policies.
     pub resources: ResourceOptions,
     /// Seccomp and sysctl settings.
@@ -193,6 +195,7 @@ impl Options {
             cluster_domain: "cluster.local".to_owned(),
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
             credential_providers: None,
+            pulls: PullOptions::default(),
             resources: ResourceOptions::default(),
             security: SecurityOptions::default(),
             eviction: EvictionOptions::default(),

@@ -238,7 +238,7 @@ fn context(
         mirrors: Mirrors::default(),
         node: env::NodeInfo { ips: options.node_ips(), allocatable: allocatable(&options, machine) },
         probe_counts: ProbeCounts::default(),
-        pulls: Pulls::open(&options.root_dir).context("read image pull records")?,
+        pulls: Pulls::open(&options).context("read image pull records")?,
         providers: match &options.credential_providers {
             Some(CredentialProviders { config, dir }) => Providers::open(config, dir)?,
             None => Providers::default(),

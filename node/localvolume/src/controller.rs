@@ -95,7 +95,6 @@ fn create(dir: &Path, size_bytes: u64, is_block: bool) -> Result<bool, Status> {
     if is_block {
         let made = device::reserve(&staged, size_bytes).and_then(|()| fs::rename(&staged, dir));
         if made.is_err() {
-            // A failed reservation can hold the rest of the disk.
             let _ = fs::remove_file(&staged);
         }
         return made.map(|()| true).map_err(|error| failed(dir, error));

@@ -16,7 +16,9 @@ pub(crate) fn reserve(file: &Path, size_bytes: u64) -> io::Result<()> {
     let size = size_bytes.max(1).next_multiple_of(BLOCK_BYTES);
     let file = File::options().create(true).truncate(false).read(true).write(true).open(file)?;
     let size = i64::try_from(size).map_err(|_| io::ErrorKind::FileTooLarge)?;
-    Ok(posix_fallocate(file, 0, size)?)
+    let former = file.metadata()?.len();
+    // ext4 keeps what a failed call has allocated, which can be the rest of the disk.
+    Ok(posix_fallocate(&file, 0, size).inspect_err(|_| drop(file.set_len(former)))?)
 }
 
 /// The loop device of a file, if it has one.

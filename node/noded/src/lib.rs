@@ -48,8 +48,8 @@ pub use skep_bpf::{MapSizes, TUNNEL_PORT, Timeouts, Xdp};
 pub use skep_cri::CgroupDriver;
 pub use skep_ingress::{is_proxy as is_ingress_proxy, proxy_main as ingress_proxy_main};
 pub use skep_kubelet::{
-    CredentialProviders, EvictionOptions, ExternalCloud, Reserved, ResourceOptions, SecurityOptions, Signal, Threshold,
-    ThresholdError,
+    CredentialProviders, EvictionOptions, ExternalCloud, PullOptions, PullVerification, Reserved, ResourceOptions,
+    SecurityOptions, Signal, Threshold, ThresholdError,
 };
 pub use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation, wireguard_ports};
 pub use skep_network::{ProxyOptions, StubDomain, dns_server_main, is_dns_server, stop_dns_server};
@@ -233,6 +233,7 @@ fn kubelet_options(options: &Options, cri_socket: PathBuf) -> skep_kubelet::Opti
         security: options.security.clone(),
         eviction: options.eviction.clone(),
         credential_providers: options.credential_providers.clone(),
+        pulls: options.pulls.clone(),
         manifests_dir: options.manifests_dir.clone().unwrap_or_else(|| options.state_dir.join("manifests")),
         check_pod: options.check_pod,
         ..skep_kubelet::Options::new(

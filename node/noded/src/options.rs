@@ -11,7 +11,7 @@ use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::Taint;
 use skep_bpf::{MapSizes, Timeouts, Xdp};
 use skep_cri::CgroupDriver;
-use skep_kubelet::{CredentialProviders, EvictionOptions, ResourceOptions, SecurityOptions};
+use skep_kubelet::{CredentialProviders, EvictionOptions, PullOptions, ResourceOptions, SecurityOptions};
 use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation};
 use skep_network::StubDomain;
 use skep_observe::FlowExport;
@@ -118,6 +118,8 @@ pub struct Options {
     pub check_pod: skep_kubelet::CheckPod,
     /// Image credential provider plugins.
     pub credential_providers: Option<CredentialProviders>,
+    /// The settings for image pulls.
+    pub pulls: PullOptions,
     /// Whether pods, network and containerd stop with the daemon. Otherwise the next daemon adopts
     /// them.
     pub teardown: bool,
@@ -183,6 +185,7 @@ impl Default for Options {
             manifests_dir: None,
             check_pod: |_| Ok(Vec::new()),
             credential_providers: None,
+            pulls: PullOptions::default(),
             teardown: false,
             shutdown_stages: BTreeMap::new(),
             outside_runtime: None,

@@ -2,6 +2,8 @@
 //! runtime. Each pod is reduced to facts, such as `subpath-user file./part = 777 0:0`. A fact that
 //! differs must be listed in `node/differences.yaml`.
 
+mod history;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -52,25 +54,51 @@ struct Side {
     namespace: &'static str,
     node: String,
     socket: PathBuf,
+    root_dir: PathBuf,
+    /// Its containerd's settings for registries.
+    certs_dir: PathBuf,
     /// The `hostPath` in which containers report what they see.
     out: PathBuf,
 }
 
-pub(super) fn run(program: &Path) -> Result<()> {
+pub(super) fn run(program: &Path, parts: &[String]) -> Result<()> {
+    let mut histories: history::Histories = load("histories.yaml")?;
+    let known: Vec<&str> = histories.keys().map(String::as_str).chain(["pods"]).collect();
+    ensure!(parts.iter().all(|part| known.contains(&part.as_str())), "the parts are {}", known.join(", "));
+    let is_chosen = |name: &str| parts.is_empty() || parts.iter().any(|part| part == name);
+    histories.retain(|name, _| is_chosen(name));
     build::run(Profile::Dev)?;
     up::stop_on_signals()?;
     let (artifacts, out) = (cluster::artifacts(Profile::Dev)?, tempfile::tempdir()?);
-    let fleet = Fleet::start("compare", &artifacts, Options { nodes: 1, family: Family::Dual, ..Options::default() })?;
-    let (peer, node) = (Kubelet::start(&fleet, program, &artifacts.images)?, fleet.find("1")?);
-    let socket = fleet.node_dir(&node).join("run/containerd.sock");
-    let sides = [("side-a", node, socket), ("side-b", kubelet::NODE.to_owned(), peer.socket)]
-        .map(|(namespace, node, socket)| Side { namespace, node, socket, out: out.path().join(namespace) });
-    let cases: Cases = load("pods.yaml")?;
-    let pods = cases.pods();
-    say(&format!("{} pods under Skep and under the kubelet", pods.len()));
-    sides.iter().try_for_each(|side| side.create(&fleet, &cases.objects, &pods))?;
-    let [ours, theirs] = &sides;
-    report(&ours.observe(&fleet)?, &theirs.observe(&fleet)?, &load::<Vec<Difference>>("differences.yaml")?)
+    let node_args = vec!["--image-pull-progress-timeout=15s".to_owned()];
+    let options = Options { nodes: 1, family: Family::Dual, node_args, ..Options::default() };
+    let mut fleet = Fleet::start("compare", &artifacts, options)?;
+    let (mut peer, node) = (Kubelet::start(&fleet, program, &artifacts.images)?, fleet.find("1")?);
+    let dir = fleet.node_dir(&node);
+    let side = |namespace, node, [socket, root_dir, certs_dir]: [PathBuf; 3]| Side {
+        namespace,
+        node,
+        socket,
+        root_dir,
+        certs_dir,
+        out: out.path().join(namespace),
+    };
+    let sides = [
+        side("side-a", node, ["run/containerd.sock", "", "containerd/certs.d"].map(|path| dir.join(path))),
+        side("side-b", kubelet::NODE.to_owned(), [peer.socket.clone(), peer.root_dir(), peer.certs_dir()]),
+    ];
+    sides.iter().try_for_each(|side| side.create(&fleet))?;
+    let mut facts = [Facts::new(), Facts::new()];
+    if is_chosen("pods") {
+        let cases: Cases = load("pods.yaml")?;
+        let pods = cases.pods();
+        say(&format!("{} pods under Skep and under the kubelet", pods.len()));
+        let objects = [cases.objects, pods].concat();
+        sides.iter().try_for_each(|side| side.send(&fleet, "create", &objects))?;
+        facts = [sides[0].observe(&fleet)?, sides[1].observe(&fleet)?];
+    }
+    let ran = history::run(&mut fleet, &mut peer, &sides, &histories, &mut facts);
+    ran.and(report(&facts[0], &facts[1], &load::<Vec<Difference>>("differences.yaml")?))
 }
 
 fn source(name: &str) -> PathBuf {
@@ -112,17 +140,27 @@ fn merge(base: &mut Value, overlay: &Value) {
 }
 
 impl Side {
-    fn create(&self, fleet: &Fleet, objects: &[Value], pods: &[Value]) -> Result<()> {
+    fn create(&self, fleet: &Fleet) -> Result<()> {
         fs::create_dir(&self.out)?;
         fs::set_permissions(&self.out, fs::Permissions::from_mode(0o777))?;
         fs::copy(source("look.sh"), self.out.join("look.sh"))?;
         fleet.kubectl(&["create", "namespace", self.namespace])?;
         let has = |object| fleet.kubectl(&["get", "-n", self.namespace, object]).is_ok();
-        poll("the namespace", WITHIN, || Ok((has("sa/default") && has("cm/kube-root-ca.crt")).then_some(())))?;
-        let list = json!({"apiVersion": "v1", "kind": "List", "items": ([objects, pods].concat())}).to_string();
+        poll("the namespace", WITHIN, || Ok((has("sa/default") && has("cm/kube-root-ca.crt")).then_some(())))
+    }
+
+    fn ctr(&self) -> Command {
+        let mut ctr = Command::new("ctr");
+        ctr.arg("--address").arg(&self.socket).arg("--namespace=k8s.io");
+        ctr
+    }
+
+    /// Runs `kubectl create` or `kubectl apply`.
+    fn send(&self, fleet: &Fleet, verb: &str, objects: &[Value]) -> Result<()> {
+        let list = json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string();
         let manifest = self.out.join("objects.json");
         fs::write(&manifest, list.replace("OUT_DIR", &self.out.to_string_lossy()).replace("NODE_NAME", &self.node))?;
-        fleet.kubectl(&["create", "-n", self.namespace, "-f", &manifest.to_string_lossy()]).map(drop)
+        fleet.kubectl(&[verb, "-n", self.namespace, "-f", &manifest.to_string_lossy()]).map(drop)
     }
 
     fn list(&self, fleet: &Fleet, resource: &str) -> Result<Vec<Value>> {
@@ -176,9 +214,7 @@ impl Side {
     /// The OCI specs of a pod's containers and sandbox.
     fn specs(&self, pod: &Value) -> Result<Facts> {
         let spec = |id: &str| -> Result<Value> {
-            let mut ctr = Command::new("ctr");
-            ctr.arg("--address").arg(&self.socket).args(["--namespace=k8s.io", "containers", "info", "--spec", id]);
-            Ok(serde_json::from_str(&read(&mut ctr)?)?)
+            Ok(serde_json::from_str(&read(self.ctr().args(["containers", "info", "--spec", id]))?)?)
         };
         let mut specs = BTreeMap::new();
         for status in statuses(pod).filter(|status| status["state"]["running"].is_object()) {

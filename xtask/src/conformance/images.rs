@@ -30,8 +30,11 @@ pub(super) fn write(path: &Path, names: &[String], agnhost: &Path) -> Result<()>
     let (busybox, tools) = (Layer::new(image::busybox()?)?, Layer::new(tools()?)?);
     let server = Layer::new(server(agnhost)?)?;
     let directory = agnhost.parent().context("agnhost has no directory")?;
-    let [kitten, nautilus] = ["kitten", "nautilus"]
-        .map(|name| Layer::new(vec![Entry::text("data.json", &format!("{{\"image\": \"{name}.jpg\"}}\n"))]));
+    let [kitten, nautilus] = ["kitten", "nautilus"].map(|name| {
+        let data = Entry::text("data.json", &format!("{{\"image\": \"{name}.jpg\"}}\n"));
+        // The test of image volumes reads this file of upstream's base image.
+        Layer::new(vec![data, Entry::text("etc/os-release", "NAME=\"Alpine Linux\"\n")])
+    });
     let (kitten, nautilus) = (kitten?, nautilus?);
     // Setuid root, unless the container forbids privilege escalation.
     let id = Layer::new(image::program(Path::new("/usr/bin/id"), "usr/local/bin/id", 0o4755)?)?;

@@ -54,6 +54,9 @@ pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: Cancella
         if let Err(error) = manager.check().await {
             tracing::debug!(%error, "failed to get pod stats");
         }
+        if let Err(error) = manager.context.pulls.sync(&manager.context.cri).await {
+            tracing::debug!(%error, "failed to update the image pull records");
+        }
     }
 }
 

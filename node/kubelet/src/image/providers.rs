@@ -10,11 +10,12 @@ use anyhow::{Context as _, ensure};
 use jiff::SignedDuration;
 use serde::Deserialize;
 use serde_json::json;
-use skep_cri::v1;
+use serde_json::value::RawValue;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-use super::credentials::{Credential, Entry, Pattern, credential, matching, split};
+use super::credentials::{Credential, Pattern, credential, matching};
+use super::reference::split;
 
 const API_VERSION: &str = "credentialprovider.kubelet.k8s.io/v1";
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -63,7 +64,7 @@ struct Response {
     cache_key_type: Scope,
     cache_duration: Option<SignedDuration>,
     #[serde(default)]
-    auth: Option<BTreeMap<String, Entry>>,
+    auth: Option<BTreeMap<String, Box<RawValue>>>,
 }
 
 /// The images that a response applies to.
@@ -94,8 +95,8 @@ impl Providers {
         Ok(Self { dir: dir.to_owned(), plugins, answers: Mutex::default() })
     }
 
-    /// Runs the plugins that match an image. A plugin that fails is skipped.
-    pub(super) async fn credentials(&self, image: &str) -> Vec<v1::AuthConfig> {
+    /// Runs the plugins that match a repository. A plugin that fails is skipped.
+    pub(super) async fn credentials(&self, image: &str) -> Vec<Credential> {
         let mut all = Vec::new();
         let fits = |plugin: &&Plugin| plugin.match_images.iter().any(|pattern| Pattern::new(pattern).fits(image));
         for plugin in self.plugins.iter().filter(fits) {
@@ -116,8 +117,7 @@ impl Providers {
 
     async fn ask(&self, plugin: &Plugin, image: &str) -> anyhow::Result<Vec<Credential>> {
         let registry = split(image).0.to_owned();
-        let name = image.split_once('@').map_or(image, |(name, _)| name).to_owned();
-        let keys = [name, registry, String::new()];
+        let keys = [image.to_owned(), registry, String::new()];
         {
             let mut held = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
             held.retain(|answer| answer.until > Instant::now());
@@ -128,7 +128,7 @@ impl Providers {
         }
         let response = run(&self.dir.join(&plugin.name), plugin, image).await?;
         let entries = response.auth.unwrap_or_default().into_iter();
-        let credentials: Result<Vec<_>, String> = entries.map(|(server, entry)| credential(&server, entry)).collect();
+        let credentials: Result<Vec<_>, String> = entries.map(|(server, entry)| credential(&server, &entry)).collect();
         let credentials = credentials.map_err(anyhow::Error::msg)?;
         let lasts = response.cache_duration.unwrap_or(plugin.default_cache_duration);
         let [name, registry, global] = keys;
@@ -217,7 +217,7 @@ providers:
         let providers = Providers::open(&dir.path().join("config"), dir.path()).unwrap();
         for image in ["a.example.com/team/app:1", "a.example.com/team/other:1"] {
             let found = providers.credentials(image).await;
-            assert_eq!(found.iter().map(|auth| auth.username.as_str()).collect::<Vec<_>>(), ["robot-get"]);
+            assert_eq!(found.iter().map(|found| found.auth.username.as_str()).collect::<Vec<_>>(), ["robot-get"]);
         }
         assert!(providers.credentials("a.example.com/other:1").await.is_empty());
         let requests = std::fs::read_to_string(dir.path().join("requests")).unwrap();

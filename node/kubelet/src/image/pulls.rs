@@ -1,28 +1,47 @@
-//! Records the credentials that each image was pulled with, so that a pod cannot use an image that
-//! only another pod may pull (KEP-2535). Preloaded images are available to all pods.
+//! Keeps the node's [`Records`] in a file, and in step with the runtime's images.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
+use skep_cri::v1;
 
-use crate::state_file;
+use super::PullVerification;
+use super::records::{Legacy, Login, Records};
+use crate::{Options, state_file};
 
-/// The node's image pull records, persisted in a file.
-#[derive(Debug)]
+/// The node's image pull records.
 pub(crate) struct Pulls {
     file: PathBuf,
-    state: Mutex<State>,
+    verification: PullVerification,
+    records: Mutex<Records>,
+    /// Also held while images are listed, so that no list is older than a record.
+    writer: tokio::sync::Mutex<Writer>,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct State {
-    /// Images being pulled. If the kubelet exits meanwhile, their credentials are unknown.
-    started: BTreeSet<String>,
-    /// By the image's id: the fingerprints of credentials; empty if none was needed.
-    pulled: BTreeMap<String, BTreeSet<String>>,
+struct Writer {
+    saved: Records,
+    /// The names that the daemon imported at its start, until the first list has their IDs.
+    imported: Vec<String>,
+}
+
+/// Earlier versions have only `started` and `pulled`, and need both after a rollback.
+#[derive(Default, Serialize, Deserialize)]
+struct File {
+    /// Not read, because it names every image that has ever failed to pull.
+    started: Vec<String>,
+    pulled: Legacy,
+    records: Option<Records>,
+}
+
+/// A running pull. If it is dropped, the next list of images shows its result.
+pub(super) struct Pull<'a> {
+    pulls: &'a Pulls,
+    id: String,
+    /// The IDs of the images that were present when it began.
+    present: BTreeSet<String>,
 }
 
 impl Pulls {
@@ -30,68 +49,94 @@ impl Pulls {
     ///
     /// # Errors
     /// The file cannot be read.
-    pub(crate) fn open(root_dir: &Path) -> io::Result<Self> {
-        let file = root_dir.join("image-pulls.json");
-        let state = state_file::read(&file)?;
-        Ok(Self { file, state: Mutex::new(state) })
+    pub(crate) fn open(options: &Options) -> io::Result<Self> {
+        let file = options.root_dir.join("image-pulls.json");
+        let File { pulled, records, .. } = state_file::read(&file)?;
+        let records = records.unwrap_or_else(|| Records::from_legacy(pulled));
+        let writer = Writer { saved: records.clone(), imported: options.eviction.kept_images.clone() }.into();
+        Ok(Self { file, verification: options.pulls.verification.clone(), records: records.into(), writer })
     }
 
-    /// Whether a pod with these credentials may use an image that is on the node.
-    pub(super) fn allows(&self, name: &str, id: &str, fingerprints: &BTreeSet<String>) -> bool {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = state.pulled.get(id).map(|needed| needed.is_empty() || !needed.is_disjoint(fingerprints));
-        known.unwrap_or(!state.started.contains(name))
+    /// Updates the records from the runtime's images, and writes what has changed.
+    pub(crate) async fn sync(&self, cri: &skep_cri::Client) -> anyhow::Result<()> {
+        let mut writer = self.writer.lock().await;
+        self.observe(cri, &mut writer).await?;
+        Ok(self.save(&mut writer)?)
     }
 
-    /// Records that a pull begins.
-    pub(super) fn start(&self, name: &str) -> io::Result<()> {
-        self.change(|state| state.started.insert(name.to_owned()))
+    /// Whether a pod with these logins may use an image that is on the node.
+    pub(super) fn allows(&self, repository: &str, image: &v1::Image, logins: &[Login]) -> bool {
+        let mut records = self.records();
+        self.verification.exempts(repository, records.is_preloaded(image))
+            || records.verify(&image.id, repository, logins)
     }
 
-    /// Records that a pull has succeeded, and with which credential.
-    pub(super) fn succeed(&self, name: &str, id: &str, fingerprint: Option<String>) -> io::Result<()> {
-        self.change(|state| {
-            let fresh = !state.pulled.contains_key(id);
-            let needed = state.pulled.entry(id.to_owned()).or_default();
-            let changed = match fingerprint {
-                // The image is public.
-                None => !std::mem::take(needed).is_empty(),
-                Some(_) if needed.is_empty() && !fresh => false,
-                Some(fingerprint) => needed.insert(fingerprint),
-            };
-            state.started.remove(name) || changed || fresh
-        })
+    /// Records on disk that a pull begins.
+    pub(super) async fn begin(&self, cri: &skep_cri::Client, repository: &str) -> anyhow::Result<Pull<'_>> {
+        let mut writer = self.writer.lock().await;
+        let present = self.observe(cri, &mut writer).await?;
+        let pull = Pull { pulls: self, id: format!("{:x}", rand::random::<u64>()), present };
+        self.records().begin(&pull.id, repository, &pull.present);
+        self.save(&mut writer)?;
+        Ok(pull)
     }
 
-    /// Writes the file if something has changed.
-    fn change(&self, change: impl FnOnce(&mut State) -> bool) -> io::Result<()> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if !change(&mut state) {
-            return Ok(());
+    /// Returns the IDs of the runtime's images.
+    async fn observe(&self, cri: &skep_cri::Client, writer: &mut Writer) -> Result<BTreeSet<String>, skep_cri::Error> {
+        let images = cri.list_images(v1::ListImagesRequest::default()).await?.images;
+        let (mut records, imported) = (self.records(), std::mem::take(&mut writer.imported));
+        records.sync(&images);
+        for image in &images {
+            if image.repo_tags.iter().chain(&image.repo_digests).any(|name| imported.contains(name)) {
+                records.set_preloaded(&image.id, true);
+            }
         }
-        state_file::write(&self.file, &*state)
+        Ok(images.into_iter().map(|image| image.id).collect())
+    }
+
+    fn save(&self, writer: &mut Writer) -> io::Result<()> {
+        let records = self.records().clone();
+        if records != writer.saved {
+            let file = File { started: Vec::new(), pulled: records.to_legacy(), records: Some(records.clone()) };
+            state_file::write(&self.file, &file)?;
+            writer.saved = records;
+        }
+        Ok(())
+    }
+
+    fn records(&self) -> MutexGuard<'_, Records> {
+        self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+impl Pull<'_> {
+    pub(super) async fn succeed(self, image_id: &str, login: Option<Login>) {
+        let change = |records: &mut Records| {
+            records.succeed(&self.id, image_id, login);
+            // A runtime that resolves short names lists the image under another repository.
+            if !self.present.contains(image_id) {
+                records.set_preloaded(image_id, false);
+            }
+        };
+        self.finish(change).await;
+    }
 
-    #[test]
-    fn an_image_requires_credentials_that_could_pull_it() {
-        let dir = tempfile::tempdir().unwrap();
-        let pulls = Pulls::open(dir.path()).unwrap();
-        let own = |names: &[&str]| -> BTreeSet<String> { names.iter().map(|name| (*name).to_owned()).collect() };
-        assert!(pulls.allows("r/a:1", "a", &own(&[])), "it was there before");
-        pulls.start("r/a:1").unwrap();
-        assert!(!pulls.allows("r/a:1", "a", &own(&["x"])), "the kubelet ended during the pull");
-        pulls.succeed("r/a:1", "a", Some("x".to_owned())).unwrap();
-        let pulls = Pulls::open(dir.path()).unwrap();
-        assert!(pulls.allows("r/a:1", "a", &own(&["x", "y"])));
-        assert!(!pulls.allows("r/a:1", "a", &own(&["y"])));
-        assert!(!pulls.allows("other/name:1", "a", &own(&[])));
-        pulls.succeed("r/a:1", "a", None).unwrap();
-        pulls.succeed("r/a:1", "a", Some("x".to_owned())).unwrap();
-        assert!(pulls.allows("r/a:1", "a", &own(&[])), "the registry gave it to somebody without a credential");
+    pub(super) async fn fail(self) {
+        self.finish(|records| records.fail(&self.id)).await;
+    }
+
+    async fn finish(&self, change: impl FnOnce(&mut Records)) {
+        let mut writer = self.pulls.writer.lock().await;
+        change(&mut self.pulls.records());
+        // Until the next sync, the file has the pull as unfinished, which protects the image.
+        if let Err(error) = self.pulls.save(&mut writer) {
+            tracing::warn!(%error, "failed to write the image pull records; will retry");
+        }
+    }
+}
+
+impl Drop for Pull<'_> {
+    fn drop(&mut self) {
+        self.pulls.records().interrupt(&self.id);
     }
 }

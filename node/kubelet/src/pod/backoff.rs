@@ -47,6 +47,11 @@ impl Backoffs {
         delay
     }
 
+    /// Removes the keys that would start over, such as those of deleted pods.
+    pub(crate) fn remove_expired(&mut self, now: Timestamp) {
+        self.0.retain(|_, entry| !entry.expired(now));
+    }
+
     /// Removes a key after a success.
     pub(crate) fn reset(&mut self, key: &str) {
         self.0.remove(key);

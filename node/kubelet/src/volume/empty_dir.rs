@@ -102,8 +102,7 @@ fn ensure(
         return Ok(());
     }
     // A tmpfs keeps its sticky bit.
-    if medium != "Memory" {
-        set_mode(path, 0o777)?;
-    }
-    set_group(path, group)
+    let made = if medium == "Memory" { Ok(()) } else { set_mode(path, 0o777) };
+    // The next attempt would take an incomplete volume for a finished one.
+    made.and_then(|()| set_group(path, group)).inspect_err(|_| drop(skep_cri::remove_tree(path)))
 }

@@ -82,8 +82,10 @@ async fn read<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned>(
         let mut object = api.get_opt(&name).await.map_err(failed)?;
         let taken = budget.take(REQUEST_BYTES + object.as_ref().map_or(0, data_bytes));
         taken.map_err(|exceeded| format!("{} {name:?} {exceeded}", K::kind(&())))?;
-        // Metadata is not needed, and can be as large as the data.
-        object.iter_mut().for_each(|object| *object.meta_mut() = ObjectMeta::default());
+        // Other metadata is not needed, and can be as large as the data.
+        object.iter_mut().for_each(|object| {
+            *object.meta_mut() = ObjectMeta { uid: object.meta().uid.clone(), ..ObjectMeta::default() }
+        });
         objects.insert(name, object);
     }
     Ok(objects)
