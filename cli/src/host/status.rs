@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
@@ -12,6 +12,7 @@ use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
 use serde::Serialize;
 use skep_join::Lifetime;
+use skep_noded::CacheSummary;
 use skep_server::{ServerEntry, StoreOptions};
 
 use super::daemon::{Daemon, has_systemd};
@@ -25,7 +26,9 @@ use crate::{config, describe};
 const CA_NOTICE: SignedDuration = SignedDuration::from_hours(180 * 24);
 /// Default free-space thresholds for image garbage collection and for pod eviction.
 const DISK_FREE_PERCENT: (u64, u64) = (15, 10);
-/// Maximum number of node names in a line.
+/// A node's cache is reported as stale at this age, which is that of an expired Lease.
+const CACHE_AGE_MAX: SignedDuration = SignedDuration::from_secs(40);
+/// Maximum number of names in a line.
 const NAMES_MAX: usize = 5;
 
 #[derive(clap::Args)]
@@ -34,6 +37,9 @@ pub(crate) struct Args {
     /// The output format: table, wide, json, yaml, or jsonpath=TEMPLATE as for kubectl.
     #[arg(short, long, default_value = "table", value_name = "FORMAT")]
     output: Format,
+    /// Show only the cache of the node with this state directory, which need not be installed.
+    #[arg(long, value_name = "DIR")]
+    state_dir: Option<PathBuf>,
 }
 
 /// How urgently action is needed.
@@ -58,9 +64,13 @@ struct Finding {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    let findings = match Record::read()?.machine().and_then(|machine| machine.validate().map(|()| machine)) {
-        Ok(machine) => crate::settings::block_on(observe(&machine))?,
-        Err(error) => vec![finding("settings", Need::Now, describe(&error))],
+    let findings = if let Some(dir) = &args.state_dir {
+        vec![observe_cache(dir)]
+    } else {
+        match Record::read()?.machine().and_then(|machine| machine.validate().map(|()| machine)) {
+            Ok(machine) => crate::settings::block_on(observe(&machine))?,
+            Err(error) => vec![finding("settings", Need::Now, describe(&error))],
+        }
     };
     Printer::new_plain(args.output.clone()).rows(&findings, text)?;
     Ok(if findings.iter().any(|one| one.action_needed == Need::Now) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
@@ -90,6 +100,7 @@ async fn observe(machine: &Machine) -> Result<Vec<Finding>> {
     }
     if let (Some(node), Some(_)) = (&machine.node, Daemon::Node.process()?) {
         findings.push(or_failure("network", observe_network(machine, node).await));
+        findings.push(observe_cache(&node.options.state_dir));
     }
     if !has_systemd() {
         findings.push(finding("boot", Need::Soon, "without systemd, run `skep restart` after each boot"));
@@ -148,6 +159,30 @@ async fn observe_network(machine: &Machine, node: &Node) -> Result<Finding> {
     })
 }
 
+fn observe_cache(state_dir: &Path) -> Finding {
+    match CacheSummary::read(state_dir) {
+        Ok(summary) => cache(&summary, Timestamp::now()),
+        // The daemon may be starting, or of an older version.
+        Err(error) => finding("cache", Need::Soon, format!("cannot read it in {}: {error}", state_dir.display())),
+    }
+}
+
+fn cache(summary: &CacheSummary, now: Timestamp) -> Finding {
+    let CacheSummary { pods, secrets, config_maps, runtime_classes, incomplete_pods, .. } = summary;
+    let held =
+        format!("pods: {pods}, Secrets: {secrets}, ConfigMaps: {config_maps}, RuntimeClasses: {runtime_classes}");
+    let age = SignedDuration::from_secs(now.duration_since(summary.confirmed_at).as_secs().max(0));
+    let (need, detail) = match summary.is_online && age < CACHE_AGE_MAX {
+        true => (Need::No, format!("up to date ({held})")),
+        false => (Need::Soon, format!("serving without the API, {age:#} old ({held})")),
+    };
+    if incomplete_pods.is_empty() {
+        return finding("cache", need, detail);
+    }
+    let names = format!("{} ({})", incomplete_pods.len(), first_names(incomplete_pods));
+    finding("cache", Need::Soon, format!("{detail}; full, pods that need the API to restart: {names}"))
+}
+
 fn observe_disk(dir: &Path) -> Result<Finding> {
     let disk = nix::sys::statvfs::statvfs(dir).with_context(|| dir.display().to_string())?;
     let percent = disk.blocks_available() * 100 / disk.blocks().max(1);
@@ -199,9 +234,7 @@ fn servers(others: &[ServerEntry]) -> Finding {
 fn nodes(nodes: &[core::Node], server_version: &str) -> Finding {
     let named = |wanted: &dyn Fn(&core::Node) -> bool| {
         let names: Vec<String> = nodes.iter().filter(|node| wanted(node)).map(|node| node.name_any()).collect();
-        let more = if names.len() > NAMES_MAX { ", …" } else { "" };
-        let first = names[..names.len().min(NAMES_MAX)].join(", ");
-        (!names.is_empty()).then(|| format!("{} of {} ({first}{more})", names.len(), nodes.len()))
+        (!names.is_empty()).then(|| format!("{} of {} ({})", names.len(), nodes.len(), first_names(&names)))
     };
     let version = |node: &core::Node| skep_version(&node.status.as_ref()?.node_info.as_ref()?.kubelet_version);
     let own = skep_version(server_version);
@@ -212,6 +245,11 @@ fn nodes(nodes: &[core::Node], server_version: &str) -> Finding {
     } else {
         finding("nodes", Need::No, format!("{} of {0} are ready", nodes.len()))
     }
+}
+
+fn first_names(names: &[String]) -> String {
+    let more = if names.len() > NAMES_MAX { ", …" } else { "" };
+    format!("{}{more}", names[..names.len().min(NAMES_MAX)].join(", "))
 }
 
 fn finding(subject: &str, action_needed: Need, detail: impl Into<String>) -> Finding {

@@ -12,13 +12,14 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use bytes::Bytes;
-use http::{Request, Response};
+use http::{Request, Response, Uri};
 use http_body::{Frame, SizeHint};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::Api;
 use kube::client::Body;
 use kube::{Client, Error as ApiError};
 use skep_telemetry::Component;
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::Channel;
 use tower::ServiceExt as _;
@@ -39,6 +40,9 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The node fails over after this many consecutive failed checks.
 const FAILURES_MAX: u32 = 2;
+/// The watches on each connection to a server, which allows 250 streams. The first connection also
+/// carries all other requests. The others are opened when they are needed.
+const WATCHES: [usize; 5] = [64, 240, 240, 240, 240];
 /// The error of requests that were in progress at a failover.
 const LEFT: &str = "the API server has failed";
 
@@ -69,6 +73,8 @@ struct Connected {
     channel: Channel,
     /// A client on `channel`.
     client: Client,
+    /// The connections of [`WATCHES`], with their free streams.
+    watches: [(OnceCell<Client>, Arc<Semaphore>); WATCHES.len()],
     /// Cancelled on failover. Watches would otherwise wait for a dead peer.
     left: CancellationToken,
 }
@@ -78,7 +84,10 @@ pub type Transport = BoxCloneSyncService<Request<tonic::body::Body>, Response<to
 
 impl Connected {
     fn new(server: &str, channel: Channel, left: CancellationToken) -> Arc<Self> {
-        Arc::new(Self { server: server.to_owned(), client: on_channel(channel.clone()), channel, left })
+        let client = on_channel(channel.clone());
+        let mut first = Some(client.clone());
+        let watches = WATCHES.map(|streams| (OnceCell::new_with(first.take()), Arc::new(Semaphore::new(streams))));
+        Arc::new(Self { server: server.to_owned(), client, channel, watches, left })
     }
 }
 
@@ -155,7 +164,25 @@ impl ClusterClient {
             self.leave(current).await;
         }
         let left = Box::pin(current.left.clone().cancelled_owned());
-        Some(answer.map(|answer| answer.map(|body| ConnectedBody { body, left })))
+        Some(answer.map(|answer| answer.map(|body| ConnectedBody { body, left, _stream: None })))
+    }
+
+    /// The connection for a request. A watch gets one with a free stream, so that watches never
+    /// block other requests.
+    async fn client_for(&self, current: &Connected, uri: Uri) -> Result<(Client, Option<OwnedSemaphorePermit>), Error> {
+        let is_watch = uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "watch=true"));
+        let free = current
+            .watches
+            .iter()
+            .filter(|_| is_watch)
+            .find_map(|(client, streams)| Some((client, Arc::clone(streams).try_acquire_owned().ok()?)));
+        let Some((client, stream)) = free else { return Ok((current.client.clone(), None)) };
+        let connect = || {
+            let state = self.read();
+            let (ca_pem, pair) = (state.ca_pem.clone(), state.pair.clone());
+            async move { channel(&current.server, &ca_pem, &pair).await.map(on_channel) }
+        };
+        Ok((client.get_or_try_init(connect).await?.clone(), Some(stream)))
     }
 
     /// The server in use.
@@ -271,12 +298,14 @@ impl tower::Service<Request<Body>> for ClusterClient {
         let this = self.clone();
         Box::pin(async move {
             let (current, method, began) = (this.current(), request.method().clone(), Instant::now());
-            let answer = this.send(&current, current.client.send(request)).await;
+            let chosen = this.client_for(&current, request.uri().clone()).await;
+            let (client, stream) = chosen.map_err(|error| ApiError::Service(error.into()))?;
+            let answer = this.send(&current, client.send(request)).await;
             let answer = answer.unwrap_or_else(|| Err(ApiError::Service(LEFT.into())));
             let (host, code) =
                 (current.server.trim_start_matches("https://"), answer.as_ref().ok().map(Response::status));
             Component::Node.observe_request(&method, host, code, began.elapsed());
-            answer
+            Ok(answer?.map(|body| ConnectedBody { _stream: stream, ..body }))
         })
     }
 }
@@ -285,6 +314,8 @@ impl tower::Service<Request<Body>> for ClusterClient {
 pub(crate) struct ConnectedBody<B> {
     body: B,
     left: Pin<Box<WaitForCancellationFutureOwned>>,
+    /// A watch's share of its connection.
+    _stream: Option<OwnedSemaphorePermit>,
 }
 
 impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for ConnectedBody<B> {

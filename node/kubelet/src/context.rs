@@ -5,6 +5,7 @@ use tokio::sync::watch;
 
 use crate::Options;
 use crate::allocation::Allocations;
+use crate::cache::Cache;
 use crate::config::{Host, HostDns};
 use crate::csi::Drivers;
 use crate::devices::Devices;
@@ -24,6 +25,7 @@ use crate::volume::{Measurements, PodCertificates, TrustBundles};
 pub(crate) struct Context {
     pub(crate) options: Options,
     pub(crate) client: kube::Client,
+    pub(crate) cache: Cache,
     pub(crate) cri: skep_cri::Client,
     pub(crate) recorder: Recorder,
     pub(crate) cgroups: Cgroups,

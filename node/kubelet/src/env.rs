@@ -14,7 +14,7 @@ use crate::budget::{Budget, Exceeded};
 pub(crate) use expand::{by_name, expand};
 pub(crate) use fields::{NodeInfo, field, resource};
 pub(crate) use file::{EnvFile, EnvFiles};
-pub(crate) use services::Services;
+pub(crate) use services::{ServiceLinks, Services};
 
 /// The names and values of a container's environment variables after expansion, including those
 /// that a later one replaces. Linux has the same default limit for `execve`. Beyond it, the

@@ -177,8 +177,7 @@ async fn credentials_for(context: &Context, pod: &Pod, reference: &str) -> Vec<v
     if names.is_empty() {
         return Vec::new();
     }
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let found = volume::fetch(&context.client, namespace, (Vec::new(), names.clone())).await;
+    let found = volume::fetch(context, pod, (Vec::new(), names.clone())).await;
     let (mut known, mut unusable) = (Vec::new(), Vec::new());
     for name in names {
         let secret = found.as_ref().ok().and_then(|sources| sources.secrets.get(&name)?.as_ref());

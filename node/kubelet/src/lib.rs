@@ -10,6 +10,8 @@
 //! * A restarted kubelet finds everything it needs: containers, their restart counts and specs in
 //!   the runtime's labels and annotations, devices in the pods' directories, the rest in the API.
 //!   Containers survive a killed kubelet.
+//! * A pod that has run needs no API request to restart, also under a restarted kubelet. Its
+//!   volumes and devices stay in place, and `cache` has the rest.
 //! * At most one task at a time works on a container, and one on a pod's sandbox.
 //! * A panic ends one pod worker or one loop. Either is restarted from a fresh list.
 //!
@@ -17,15 +19,16 @@
 //! containers and probes. One each for node status, the Lease, eviction, the Service watch, events,
 //! log rotation, driver registration, device plugin registration, each device plugin, each DRA
 //! driver's device health, the pod resources API, the shared CPU pool, unused CSI volumes, CA
-//! rotation, node shutdown, and the HTTPS server. Channels: a bounded event queue, which drops on
-//! overflow; a watch channel with the desired state of each pod; a [`tokio::sync::Notify`] that
-//! wakes each worker.
+//! rotation, node shutdown, the cache, each cached object, and the HTTPS server. Channels: a
+//! bounded event queue, which drops on overflow; a watch channel with the desired state of each
+//! pod; a [`tokio::sync::Notify`] that wakes each worker.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
 mod allocation;
 mod budget;
+mod cache;
 mod clock;
 mod config;
 mod context;
@@ -58,6 +61,7 @@ mod usual_paths;
 mod volume;
 mod watches;
 
+pub use cache::{CACHE_DIR, CacheSummary};
 pub use eviction::{Amount, EvictionOptions, Signal, Threshold, ThresholdError};
 pub use node::PodCidrTaken;
 pub use options::{CheckPod, CredentialProviders, ExternalCloud, Options, Reserved, ResourceOptions, SecurityOptions};

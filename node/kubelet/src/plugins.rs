@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use skep_csi::Registrar;
 use tokio::net::UnixStream;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::SharedContext;
@@ -34,24 +35,39 @@ enum Plugin {
     Device,
 }
 
-/// Registers plugins until `stop`.
+/// Registers plugins until `stop`. Registration does not wait for the API.
 pub(crate) async fn run(context: SharedContext, stop: CancellationToken) {
-    let mut known: BTreeMap<PathBuf, Known> = BTreeMap::new();
-    let mut is_written = false;
-    let mut slices = dra::Slices::default();
+    let scanned = Notify::new();
+    let register = async {
+        let mut known: BTreeMap<PathBuf, Known> = BTreeMap::new();
+        loop {
+            scan(&context, &mut known).await;
+            scanned.notify_one();
+            tokio::time::sleep(SCAN).await;
+        }
+    };
+    tokio::select! {
+        () = stop.cancelled() => {}
+        () = register => {}
+        () = publish(&context, &scanned) => {}
+    }
+}
+
+/// Updates the CSINode and the ResourceSlices after each scan, once the Node is registered.
+async fn publish(context: &SharedContext, scanned: &Notify) {
+    let (mut written, mut slices) = (None, dra::Slices::default());
+    // The sender lives as long as the kubelet.
+    let _ended = context.node_uid.clone().wait_for(|uid| !uid.is_empty()).await.is_err();
     loop {
-        let drivers = context.drivers.changes();
-        scan(&context, &mut known).await;
-        if !is_written || drivers != context.drivers.changes() {
-            let uid = context.node_uid.borrow().clone();
-            let written = csi::write_csi_node(&context, &uid).await;
-            is_written = written.inspect_err(|error| tracing::warn!(%error, "failed to update the CSINode")).is_ok();
+        scanned.notified().await;
+        let (drivers, uid) = (context.drivers.changes(), context.node_uid.borrow().clone());
+        if written != Some(drivers) {
+            match csi::write_csi_node(context, &uid).await {
+                Ok(()) => written = Some(drivers),
+                Err(error) => tracing::warn!(%error, "failed to update the CSINode"),
+            }
         }
-        slices.withdraw(&context).await;
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = tokio::time::sleep(SCAN) => {}
-        }
+        slices.withdraw(context).await;
     }
 }
 

@@ -33,7 +33,7 @@ pub(crate) use mirror::Mirrors;
 pub(crate) use plan::{Unhealthy, spec_hash};
 pub(crate) use runtime::{Container, Runtime, State};
 pub(crate) use status::{RUNTIME_NAME, container_id};
-pub(crate) use worker::terminal;
+pub(crate) use worker::{is_new, terminal};
 pub(crate) use workers::{Eviction, PodWorkers};
 
 /// Identifies a pod. The uid alone is unique; the names are for logs and paths.

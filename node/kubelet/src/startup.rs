@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::allocation::Allocations;
+use crate::cache::Cache;
 use crate::config::{HostDns, MemoryPolicy, all_pods_resources};
 use crate::context::{Context, SharedContext};
 use crate::csi::Drivers;
@@ -87,8 +88,9 @@ pub async fn run_with(
     let _guard = stop.clone().drop_guard();
     let recorder = Recorder::spawn(client.clone(), &options.node_name, stop.clone());
     let uid = watch::Sender::new(String::new());
-    let services = Services::new(Informer::new());
-    let context = context(options, client, recorder, services, &machine, uid.subscribe())?;
+    let cache =
+        Cache::open(&options.root_dir, client.clone(), stop.clone()).context("open the cache of API objects")?;
+    let context = context(options, client, recorder, cache, &machine, uid.subscribe())?;
     let _end_device_lists = context.devices.plugins.stop.clone().drop_guard();
     let mut tasks = Tasks { set: JoinSet::new(), context: context.clone(), stop: stop.clone() };
     let Watches { pods: pod_feed, services, node: node_feed } = watches;
@@ -155,7 +157,7 @@ impl Tasks {
         self.set.spawn(async move { supervise(name, &stop, || start(context.clone(), stop.clone())).await });
     }
 
-    /// The loops that static pods need, which run before the node is registered.
+    /// The loops that pods need without the API, which run before the node is registered.
     fn spawn_for_pods(&mut self, pods: &PodWorkers, feed: Feed<Pod>) {
         self.spawn("shared-cpus", |context, stop| async move {
             // This loop only runs with the static CPU policy.
@@ -176,20 +178,23 @@ impl Tasks {
         self.spawn("device-plugins", devices::plugin::serve);
         let listed = pods.clone();
         self.spawn("pod-resources", move |context, stop| devices::pod_resources::serve(context, listed.clone(), stop));
-        let pods = pods.clone();
+        self.spawn("cache", |context, stop| {
+            stop.run_until_cancelled_owned(async move { context.cache.save(&context.services).await })
+        });
+        self.spawn("plugin-registration", plugins::run);
+        let [rotated, evicted, pods] = [(); 3].map(|()| pods.clone());
+        self.spawn("log-rotation", move |context, stop| log::rotate(context, rotated.clone(), stop));
+        self.spawn("eviction", move |context, stop| eviction::run(context, evicted.clone(), stop));
         self.spawn("shutdown", move |context, stop| shutdown::run(context, pods.clone(), stop));
     }
 
     fn spawn_for_node(&mut self, pods: &PodWorkers) {
         self.spawn("node-lease", |context, stop| keep_lease(context.clone(), context.node_uid.clone(), stop));
-        self.spawn("plugin-registration", plugins::run);
         self.spawn("volume-release", volume::release_volumes);
-        let [rotated, evicted, with_tokens] = [(); 3].map(|()| pods.clone());
+        let with_tokens = pods.clone();
         self.spawn("ca-rotation", move |context, stop| {
             stop.run_until_cancelled_owned(rotation::report(context, with_tokens.clone()))
         });
-        self.spawn("log-rotation", move |context, stop| log::rotate(context, rotated.clone(), stop));
-        self.spawn("eviction", move |context, stop| eviction::run(context, evicted.clone(), stop));
     }
 }
 
@@ -206,7 +211,7 @@ fn context(
     options: Options,
     client: kube::Client,
     recorder: Recorder,
-    services: Services,
+    cache: Cache,
     machine: &MachineInfo,
     node_uid: watch::Receiver<String>,
 ) -> anyhow::Result<SharedContext> {
@@ -220,7 +225,8 @@ fn context(
         pod_certificates: PodCertificates::default(),
         client,
         recorder,
-        services,
+        cache,
+        services: Services::new(Informer::new()),
         cgroups,
         host: machine.host(memory),
         host_dns: HostDns::parse(&resolv),

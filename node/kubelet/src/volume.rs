@@ -38,9 +38,10 @@ use k8s_openapi::api::core::v1::{Pod, Volume, VolumeMount};
 pub(crate) use csi::{release_volumes, volumes_in_use};
 pub(crate) use env_file::read_env_files;
 pub(crate) use metrics::write_volume_counts;
+pub(crate) use mount::ensure_private_tmpfs;
 pub(crate) use mounts::{MountInput, container_devices, container_mounts, message_file};
 pub(crate) use pod_certificate::PodCertificates;
-pub(crate) use source::{fetch, has_stale_token};
+pub(crate) use source::{fetch, has_stale_token, sources_of};
 pub(crate) use trust_bundle::TrustBundles;
 pub(crate) use usage::{
     Amounts, Measurements, Usage, VolumeUsage, bytes_of_mounted_files, of_file_system, usage, usage_of_files,
@@ -93,6 +94,8 @@ pub(crate) enum Occasion {
     Start,
     /// The pod runs. Most volumes that are mounted stay as they are.
     Update,
+    /// A container is about to restart. Only volumes with ConfigMaps or Secrets are updated.
+    Restart,
 }
 
 /// Mounts or updates the volumes that a pod's containers use. Charts often list others, whose
@@ -109,6 +112,7 @@ pub(crate) async fn mount_all(
     let used = used_volumes(pod);
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let volumes = volumes.filter(|volume| used.contains(volume.name.as_str()));
+    let volumes = volumes.filter(|volume| occasion != Occasion::Restart || sources_of(volume) != Default::default());
     let space = generated::Space::default();
     let mounts = volumes.map(|volume| mount_volume(context, pod, key, volume, occasion, &space));
     // Wait for all mounts, so that none is still running at the next attempt.
@@ -143,7 +147,7 @@ async fn mount_volume(
     let pod_dir = context.options.pod_dir(&key.uid);
     // An ephemeral container's volume is first mounted in an update. A failure leaves a record too.
     let unfinished = pod_dir.join(format!("{}.mounting", volume.name));
-    let is_update = occasion == Occasion::Update;
+    let is_update = occasion != Occasion::Start;
     let mounted = plugin::find(&pod_dir, &volume.name).filter(|_| is_update && !unfinished.exists());
     if mounted.as_ref().is_some_and(|(plugin, _)| !plugin.is_updated()) {
         return Ok(());

@@ -48,8 +48,8 @@ pub use skep_bpf::{MapSizes, TUNNEL_PORT, Timeouts, Xdp};
 pub use skep_cri::CgroupDriver;
 pub use skep_ingress::{is_proxy as is_ingress_proxy, proxy_main as ingress_proxy_main};
 pub use skep_kubelet::{
-    CredentialProviders, EvictionOptions, ExternalCloud, Reserved, ResourceOptions, SecurityOptions, Signal, Threshold,
-    ThresholdError,
+    CacheSummary, CredentialProviders, EvictionOptions, ExternalCloud, Reserved, ResourceOptions, SecurityOptions,
+    Signal, Threshold, ThresholdError,
 };
 pub use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation, wireguard_ports};
 pub use skep_network::{ProxyOptions, StubDomain, dns_server_main, is_dns_server, stop_dns_server};
@@ -261,7 +261,7 @@ pub fn clean(state_dir: &Path, name: &str) -> Result<()> {
     skep_localvolume::remove_devices(&volumes_dir(state_dir)).context("remove the volumes' loop devices")?;
     host_paths::release(state_dir, Path::new("/"))?;
     let plugins = ["plugins", "plugins_registry", "device-plugins", "pod-resources"];
-    for part in ["run", "cni", "dns", "proxy", "pods", "logs"].into_iter().chain(plugins) {
+    for part in ["run", "cni", "dns", "proxy", "pods", "logs", skep_kubelet::CACHE_DIR].into_iter().chain(plugins) {
         let path = state_dir.join(part);
         skep_cri::remove_tree(&path).with_context(|| format!("remove {}", path.display()))?;
     }

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
+use serde::{Deserialize, Serialize};
 use skep_informer::{Events, Index, Informer};
 use tokio::sync::watch;
 
@@ -31,7 +32,7 @@ pub(crate) struct Services {
 }
 
 /// The variables that a pod gets.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ServiceLinks {
     pub(crate) variables: BTreeMap<String, String>,
     /// The pod wants the variables of its namespace, but there are too many.
@@ -63,6 +64,10 @@ impl Services {
                 }
             }
         }
+    }
+
+    pub(crate) fn is_listed(&self) -> bool {
+        *self.listed.borrow()
     }
 
     /// Waits for the initial list of Services.

@@ -24,7 +24,9 @@ pub(crate) async fn run(context: SharedContext, node_uid: watch::Receiver<String
     let mut retry = RETRY_MIN;
     loop {
         let uid = node_uid.borrow().clone();
-        let wait = match renew(&api, &context.options.node_name, &uid, held.take()).await {
+        let renewed = renew(&api, &context.options.node_name, &uid, held.take()).await;
+        context.cache.set_online(renewed.is_ok());
+        let wait = match renewed {
             Ok(lease) => {
                 held = Some(lease);
                 retry = RETRY_MIN;

@@ -1,7 +1,7 @@
 //! Features that only newer runtimes support. Older ones ignore these settings, so a pod would run
 //! with more privileges than it requested.
 
-use k8s_openapi::api::core::v1::{Container, PodSpec};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 use skep_cri::v1;
 
 use crate::context::Context;
@@ -31,11 +31,12 @@ impl Features {
     ///
     /// # Errors
     /// The runtime does not respond, or lacks a required feature.
-    pub(super) async fn require(context: &Context, spec: &PodSpec) -> Result<Self, String> {
+    pub(super) async fn require(context: &Context, pod: &Pod) -> Result<Self, String> {
+        let Some(spec) = &pod.spec else { return Ok(Self::default()) };
         if spec.host_users != Some(false) && !has_strict_groups(spec) && recursive_modes(spec).next().is_none() {
             return Ok(Self::default());
         }
-        let handler = super::sandbox::handler(context, spec).await?;
+        let handler = super::sandbox::handler(context, pod).await?;
         let status = context.cri.status(v1::StatusRequest::default()).await.map_err(|error| error.to_string())?;
         let own = status.runtime_handlers.into_iter().find(|held| held.name == handler);
         let own = own.and_then(|held| held.features).unwrap_or_default();

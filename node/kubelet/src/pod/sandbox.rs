@@ -4,9 +4,8 @@ use std::fs;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::node::v1::RuntimeClass;
-use kube::Api;
 use skep_clock::TimestampExt as _;
 use skep_cri::v1;
 use skep_netmodel::ServiceTranslation;
@@ -14,6 +13,7 @@ use skep_netmodel::ServiceTranslation;
 use super::features::Features;
 use super::status::Failure;
 use super::{PodKey, cgroup};
+use crate::cache::Kind;
 use crate::config::{omitted_metadata, pod_dns, pod_resources, sandbox_config};
 use crate::context::{Context, SharedContext};
 use crate::devices;
@@ -34,29 +34,32 @@ pub(crate) async fn create(context: SharedContext, pod: Arc<Pod>, key: PodKey, a
             retry_at: retry_at.unwrap_or(since.plus(super::plan::RETRY)),
         }
     };
-    let created = match ensure_volumes(context.clone(), pod.clone(), key.clone(), Occasion::Start).await {
-        Ok(()) => run(context, pod, key, attempt).await,
-        // A pull has its own back-off.
-        Err(volume::Error::Image { error, .. }) => {
-            return Err(failure(error.reason, error.message, Some(error.retry_at)));
+    let failed = |message| failure(FAILED, message, None);
+    // Volumes and devices outlive a sandbox, and setting them up again would need the API.
+    if !context.cache.is_prepared(&key.uid) {
+        match ensure_volumes(context.clone(), pod.clone(), key.clone(), Occasion::Start).await {
+            Ok(()) => devices::prepare(&context, &pod, &key).await.map_err(failed)?,
+            // A pull has its own back-off.
+            Err(volume::Error::Image { error, .. }) => {
+                return Err(failure(error.reason, error.message, Some(error.retry_at)));
+            }
+            Err(error) => return Err(failed(crate::chain(error))),
         }
-        Err(error) => Err(crate::chain(error)),
-    };
-    created.map_err(|message| failure(FAILED, message, None))
+    }
+    run(context, pod, key, attempt).await.map_err(failed)
 }
 
 async fn run(context: SharedContext, pod: Arc<Pod>, key: PodKey, attempt: u32) -> Result<(), String> {
-    devices::prepare(&context, &pod, &key).await?;
     let failed = |error: String| {
         context.recorder.warning(&pod, None, FAILED, format!("Failed to create pod sandbox: {error}"));
         error
     };
     let spec = pod.spec.clone().unwrap_or_default();
-    Features::require(&context, &spec).await.map_err(failed)?;
+    Features::require(&context, &pod).await.map_err(failed)?;
     if spec.host_users == Some(false) {
         context.id_ranges.assign(&key.uid).map_err(failed)?;
     }
-    let runtime_handler = handler(&context, &spec).await.map_err(failed)?;
+    let runtime_handler = handler(&context, &pod).await.map_err(failed)?;
     let log_dir = context.options.log_dir(&key.namespace, &key.name, &key.uid);
     fs::create_dir_all(&log_dir).map_err(|error| failed(format!("log directory {}: {error}", log_dir.display())))?;
     let (cgroups, cgroup) = (context.cgroups.clone(), context.options.pod_cgroup(&key.uid));
@@ -93,15 +96,14 @@ pub(super) fn config(context: &Context, pod: &Pod, key: &PodKey, attempt: u32) -
 }
 
 /// The runtime handler of the pod's RuntimeClass. Empty for the default one.
-pub(super) async fn handler(context: &Context, spec: &PodSpec) -> Result<String, String> {
-    let class = spec.runtime_class_name.as_deref().unwrap_or_default();
+pub(super) async fn handler(context: &Context, pod: &Pod) -> Result<String, String> {
+    let class = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref()).unwrap_or_default();
     if class.is_empty() {
         return Ok(String::new());
     }
-    let classes = Api::<RuntimeClass>::all(context.client.clone());
-    let class =
-        classes.get(class).await.map_err(|error| format!("RuntimeClass \"{class}\": {}", crate::chain(error)))?;
-    Ok(class.handler)
+    let found = context.cache.get::<RuntimeClass>(pod, Kind::RuntimeClass, class).await;
+    let found = found.map_err(|error| format!("RuntimeClass {class:?}: {}", crate::chain(error)))?;
+    Ok(found.ok_or_else(|| format!("RuntimeClass {class:?} not found"))?.handler)
 }
 
 /// Mounts or updates the pod's volumes. Reports a failure as an event.

@@ -139,8 +139,13 @@ pub(super) fn set_pod_ips(pod: &mut Arc<Pod>, placement: &Placement, context: &S
 }
 
 /// Reads the objects and files that a container's environment refers to.
-async fn env_sources(context: &SharedContext, key: &PodKey, container: &Container) -> Result<Sources, String> {
-    let mut sources = volume::fetch(&context.client, &key.namespace, Sources::of(container)).await?;
+async fn env_sources(
+    context: &SharedContext,
+    pod: &Pod,
+    key: &PodKey,
+    container: &Container,
+) -> Result<Sources, String> {
+    let mut sources = volume::fetch(context, pod, Sources::of(container)).await?;
     if container.env.iter().flatten().filter_map(|var| var.value_from.as_ref()).any(|from| from.file_key_ref.is_some())
     {
         let (pod_dir, container) = (context.options.pod_dir(&key.uid), container.clone());
@@ -158,19 +163,15 @@ async fn config(
     placement: &Placement,
     image: image::Image,
 ) -> Result<v1::ContainerConfig, String> {
-    let sources = env_sources(context, key, container).await?;
-    let enabled = pod.spec.as_ref().and_then(|spec| spec.enable_service_links) != Some(false);
-    let links = context.services.links(&key.namespace, enabled);
+    let sources = env_sources(context, pod, key, container).await?;
+    let links = context.cache.service_links(pod, &context.services);
     if links.omitted {
         context.recorder.warning(pod, None, "ServiceLinksOmitted", SERVICE_LINKS_OMITTED);
     }
     let env = env::build(pod, container, &sources, &links.variables, &context.node);
     let env = env.map_err(|error| error.to_string())?;
     let (owned, own, vars) = (pod.clone(), container.clone(), env.clone());
-    let Features { recursive_read_only, .. } = match &pod.spec {
-        Some(spec) => Features::require(context, spec).await?,
-        None => Features::default(),
-    };
+    let Features { recursive_read_only, .. } = Features::require(context, pod).await?;
     let (attempt, pod_dir) = (placement.attempt, context.options.pod_dir(&key.uid));
     let (ips, domain) = (placement.ips.clone(), context.options.cluster_domain.clone());
     let mounts = tokio::task::spawn_blocking(move || {

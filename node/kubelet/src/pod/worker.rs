@@ -11,11 +11,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
+use futures::future::OptionFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::api::{Api, DeleteParams, Preconditions};
 use tokio::sync::{Notify, watch};
-use tokio::task::JoinError;
+use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, trace_span};
 
@@ -48,6 +49,8 @@ const RESYNC: Duration = Duration::from_secs(60);
 /// The interval between checks while containers may end by themselves.
 const POLL: Duration = Duration::from_millis(200);
 const RETRY: Duration = Duration::from_secs(1);
+/// How long a sync waits for its status update, which then continues in the background.
+const STATUS_WAIT: Duration = Duration::from_millis(500);
 /// The shortest grace period, even for a forced deletion.
 const GRACE_MIN_S: i64 = 1;
 
@@ -93,6 +96,11 @@ struct Worker {
     observer: Observer,
     probes: Probes,
     tasks: Tasks,
+    /// The status update in progress, if any.
+    status_update: JoinSet<kube::Result<Option<Pod>>>,
+    /// The last one has had a late response. The next sync waits longer, or else a status that is
+    /// slowly refused would be sent without end.
+    was_status_late: bool,
     waits: Waits,
     backoffs: Backoffs,
     /// Reason and message, if the kubelet has failed the pod.
@@ -108,7 +116,7 @@ struct Worker {
 }
 
 /// Whether the node has not reported the pod as running yet.
-fn is_new(pod: &Pod) -> bool {
+pub(crate) fn is_new(pod: &Pod) -> bool {
     pod.status.as_ref().and_then(|status| status.phase.as_deref()).is_none_or(|phase| phase == "Pending")
 }
 
@@ -141,6 +149,8 @@ impl Worker {
             ending: CancellationToken::new(),
             observer: Observer::default(),
             tasks: Tasks::default(),
+            status_update: JoinSet::new(),
+            was_status_late: false,
             waits: Waits::default(),
             backoffs: Backoffs::default(),
             failed: None,
@@ -184,6 +194,9 @@ impl Worker {
                 () = self.wake.notified() => {}
                 _ = devices.next(), if self.context.devices.has(&self.key.uid) => {}
                 Some(done) = self.tasks.running.join_next(), if !self.tasks.running.is_empty() => self.finish_task(done),
+                Some(done) = self.status_update.join_next() => {
+                    self.was_status_late = self.finish_status_update(done).is_ok();
+                }
                 () = tokio::time::sleep(wait) => {}
             }
             self.observer.is_current &= is_echo;
@@ -245,6 +258,7 @@ impl Worker {
         let ended = self.resources.restarting.is_empty() && plan::finished(&self.pod, &runtime);
         let finished = self.failed.is_some() || terminal(&self.pod) || ended;
         let stop = deleting || finished;
+        self.record_prepared(&runtime, finished);
         let mut wait = self.update_pull_failures(now).min(deadline);
         let starting = self.tasks.starting();
         self.probes.sync(&self.pod, &runtime, &starting, stop);
@@ -346,7 +360,29 @@ impl Worker {
             self.mirror(status);
             return Ok(());
         }
-        match report::report(&self.context.client, &self.pod, &status).await {
+        self.update_status(status).await
+    }
+
+    /// Writes the status in a task, so that an unresponsive API server does not delay restarts.
+    async fn update_status(&mut self, status: PodStatus) -> Result<(), Next> {
+        if !self.status_update.is_empty() {
+            return Err(Next::Wait(RETRY));
+        }
+        let (client, pod) = (self.context.client.clone(), self.pod.clone());
+        self.status_update.spawn(async move { report::report(&client, &pod, &status).await });
+        let wait = if std::mem::take(&mut self.was_status_late) { RESYNC } else { STATUS_WAIT };
+        match tokio::time::timeout(wait, self.status_update.join_next()).await {
+            Ok(Some(done)) => self.finish_status_update(done),
+            Ok(None) | Err(_) => Err(Next::Wait(RETRY)),
+        }
+    }
+
+    fn finish_status_update(&mut self, done: Result<kube::Result<Option<Pod>>, JoinError>) -> Result<(), Next> {
+        let written = done.map_err(|error| match error.try_into_panic() {
+            Ok(panic) => std::panic::resume_unwind(panic),
+            Err(_) => Next::Wait(RETRY),
+        })?;
+        match written {
             Ok(Some(pod)) if newer(&pod, &self.pod) => self.set_pod(pod),
             Ok(_) => {}
             Err(error) if gone(&error) => tracing::debug!(pod = %self.key, "pod was deleted; skipping status update"),
@@ -397,8 +433,10 @@ impl Worker {
             match action {
                 Action::CreateSandbox { attempt } => {
                     self.resources.applied().pod = pod.spec.as_ref().map(resources_of);
-                    // The task mounts the volumes, so no update is due after it.
-                    self.volumes.record(&pod.metadata, now);
+                    if !context.cache.is_prepared(&key.uid) {
+                        // The task mounts the volumes, so no update is due after it.
+                        self.volumes.record(&pod.metadata, now);
+                    }
                     let dead = runtime.sandboxes.clone();
                     self.spawn(SANDBOX, async move {
                         cleanup::disconnect(&context, &dead).await;
@@ -467,7 +505,11 @@ impl Worker {
             placement,
             (self.ending.clone(), network),
         );
-        self.spawn(name, async move { work.await.err() });
+        let volumes = OptionFuture::from((attempt > 0).then(|| self.refresh_for_restart()));
+        self.spawn(name, async move {
+            volumes.await;
+            work.await.err()
+        });
     }
 
     fn stop(&mut self, id: String, name: String, why: StopReason, grace: Option<i64>, runtime: &Runtime) {

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use futures::StreamExt;
+use futures::{FutureExt as _, StreamExt};
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::runtime::watcher::Event;
@@ -27,6 +28,8 @@ use crate::log::GonePod;
 const READ_MANIFESTS: Duration = Duration::from_secs(1);
 /// The loop counts as stuck if no iteration has begun for this long, as upstream.
 const STUCK: Duration = Duration::from_secs(5 * 60);
+/// How long a new kubelet waits for the API's list of pods, before it runs those in its cache.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The grace period of a pod that the API does not know.
 const ORPHAN_GRACE_S: i64 = 1;
 
@@ -115,15 +118,14 @@ impl PodWorkers {
     }
 
     /// Runs all workers until `stop`. Containers keep running. Pods of the API wait until `ready`;
-    /// static ones need nothing but the node.
+    /// static and cached ones need nothing but the node.
     pub(crate) async fn run(self, mut events: Events<Pod>, ready: impl Future<Output = ()>, stop: CancellationToken) {
         // After a panic of this loop, its workers are gone and its list is stale.
         self.lock().clear();
-        let mut is_listed = false;
         let options = &self.context.options;
         let mut manifests = Manifests::new(options.manifests_dir.clone(), &options.node_name, options.check_pod);
-        let mut ready = std::pin::pin!(ready);
-        let mut is_ready = false;
+        let (mut ready, mut is_ready) = (pin!(ready), false);
+        let mut overdue = pin!(tokio::time::sleep(LIST_TIMEOUT).fuse());
         let mut workers: JoinSet<String> = JoinSet::new();
         let mut tick = tokio::time::interval(READ_MANIFESTS);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -131,12 +133,13 @@ impl PodWorkers {
         pacer.spawn(pace(self.context.cri.clone(), Arc::clone(&relist_due)));
         let mut fingerprints: BTreeMap<PodKey, u64> = BTreeMap::new();
         let mut listing: Option<Vec<Arc<Pod>>> = None;
-        let mut relisted = None;
+        let (mut is_listed, mut relisted) = (false, None);
         loop {
             *self.iterated.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = &mut ready, if !is_ready => is_ready = true,
+                () = &mut overdue, if !is_listed => self.run_cached(&mut workers),
                 event = events.next(), if is_ready => match event {
                     Some(Event::Init) => listing = Some(Vec::new()),
                     Some(Event::InitApply(pod)) => match &mut listing {
@@ -186,6 +189,16 @@ impl PodWorkers {
                 }
             }
         }
+    }
+
+    /// Starts workers for the cached pods. This list is incomplete, so no other pod is removed.
+    fn run_cached(&self, workers: &mut JoinSet<String>) {
+        let pods = self.context.cache.pods();
+        if !pods.is_empty() {
+            tracing::warn!(pods = pods.len(), "no list of pods from the API server yet; running the cached ones");
+            self.context.cache.set_online(false);
+        }
+        pods.into_iter().for_each(|pod| self.update(workers, Desired::Present(pod), false));
     }
 
     /// Applies a pod as the API has it.
@@ -246,6 +259,8 @@ impl PodWorkers {
         for pod in missing.into_values() {
             self.update(workers, Desired::Gone(pod), false);
         }
+        let cached = self.context.cache.pods().into_iter().map(|pod| PodKey::of(&pod).uid);
+        cached.filter(|uid| !self.lock().contains_key(uid)).for_each(|uid| self.context.cache.forget(&uid));
         self.lock().values().filter(|handle| handle.is_static).for_each(|handle| handle.wake.notify_one());
     }
 
@@ -271,6 +286,10 @@ impl PodWorkers {
 
     fn update(&self, workers: &mut JoinSet<String>, desired: Desired, is_static: bool) {
         let uid = desired.pod().metadata.uid.clone().unwrap_or_default();
+        match &desired {
+            Desired::Present(pod) => self.context.cache.track(pod, is_static),
+            Desired::Gone(_) => self.context.cache.forget(&uid),
+        }
         let mut handles = self.lock();
         if let Some(handle) = handles.get(&uid) {
             handle.desired.send_replace(desired);

@@ -100,7 +100,7 @@ impl Generated {
         let others: usize = sizes.iter().filter(|(record, _)| **record != request.record).map(|(_, size)| size).sum();
         let mut budget = Budget::new(POD_VOLUME_FILES_BYTES_MAX, "the files in a pod's volumes");
         budget.take(others).map_err(|exceeded| failed(exceeded.to_string()))?;
-        let sources = source::fetch(&context.client, &request.key.namespace, source::sources_of(volume)).await;
+        let sources = source::fetch(context, request.pod, source::sources_of(volume)).await;
         let sources = sources.map_err(failed)?;
         let mut credentials = source::tokens(request).await?;
         credentials.extend(certificates);

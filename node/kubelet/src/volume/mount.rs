@@ -20,12 +20,21 @@ pub(super) fn is_mounted(path: &Path) -> io::Result<bool> {
 /// Mounts a tmpfs at `path` unless something is mounted there. Returns whether it did. Its files
 /// are never swapped out, if the kernel has the option (Linux 6.4).
 pub(super) fn ensure_tmpfs(path: &Path, size_bytes: i64) -> io::Result<bool> {
+    ensure_tmpfs_with(path, format!("size={size_bytes}"))
+}
+
+/// As [`ensure_tmpfs`], for files that only root may access.
+pub(crate) fn ensure_private_tmpfs(path: &Path, size_bytes: i64) -> io::Result<bool> {
+    ensure_tmpfs_with(path, format!("size={size_bytes},mode=700"))
+}
+
+fn ensure_tmpfs_with(path: &Path, options: String) -> io::Result<bool> {
     if is_mounted(path)? {
         return Ok(false);
     }
     let with = |options: String| mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options.as_str()));
-    match with(format!("size={size_bytes},noswap")) {
-        Err(Errno::EINVAL) => with(format!("size={size_bytes}"))?,
+    match with(format!("{options},noswap")) {
+        Err(Errno::EINVAL) => with(options)?,
         mounted => mounted?,
     }
     Ok(true)

@@ -1,7 +1,6 @@
 //! Reads the objects that volumes and environments refer to.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Debug;
 use std::path::Path;
 
 use base64::Engine;
@@ -9,8 +8,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec, TokenRequestStatus};
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, ServiceAccount, Volume};
-use kube::Resource;
-use kube::api::{Api, ObjectMeta, PostParams};
+use kube::api::{Api, PostParams};
 use serde::de::DeserializeOwned;
 use skep_https::ClusterTrust;
 
@@ -18,6 +16,8 @@ use super::Error;
 use super::payload::Credential;
 use super::plugin::{self, MountRequest};
 use crate::budget::Budget;
+use crate::cache::Kind;
+use crate::context::Context;
 use crate::env::Sources;
 
 /// The data of the ConfigMaps and Secrets that one container's environment, one volume or a pod's
@@ -38,7 +38,7 @@ const DAY_S: i64 = 24 * 3600;
 pub(super) const EXPIRATION_S: i64 = 3600;
 
 /// Names of the ConfigMaps and Secrets that a volume refers to.
-pub(super) fn sources_of(volume: &Volume) -> (Vec<String>, Vec<String>) {
+pub(crate) fn sources_of(volume: &Volume) -> (Vec<String>, Vec<String>) {
     let (mut config_maps, mut secrets) = (Vec::new(), Vec::new());
     config_maps.extend(volume.config_map.iter().map(|source| source.name.clone()));
     secrets.extend(volume.secret.iter().filter_map(|source| source.secret_name.clone()));
@@ -49,10 +49,10 @@ pub(super) fn sources_of(volume: &Volume) -> (Vec<String>, Vec<String>) {
     (config_maps, secrets)
 }
 
-/// Reads ConfigMaps and Secrets by name.
+/// Reads a pod's ConfigMaps and Secrets by name, through the cache.
 pub(crate) async fn fetch(
-    client: &kube::Client,
-    namespace: &str,
+    context: &Context,
+    pod: &Pod,
     (config_maps, secrets): (Vec<String>, Vec<String>),
 ) -> Result<Sources, String> {
     let mut budget = Budget::new(SOURCES_BYTES_MAX, "the ConfigMaps and Secrets of a container or volume");
@@ -63,27 +63,26 @@ pub(crate) async fn fetch(
     let secret_bytes =
         |object: &Secret| object.data.iter().flatten().map(|(key, value)| key.len() + value.0.len()).sum();
     Ok(Sources {
-        config_maps: read(Api::namespaced(client.clone(), namespace), config_maps, config_map_bytes, &mut budget)
-            .await?,
-        secrets: read(Api::namespaced(client.clone(), namespace), secrets, secret_bytes, &mut budget).await?,
+        config_maps: read(context, pod, Kind::ConfigMap, config_maps, config_map_bytes, &mut budget).await?,
+        secrets: read(context, pod, Kind::Secret, secrets, secret_bytes, &mut budget).await?,
         ..Sources::default()
     })
 }
 
-async fn read<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned>(
-    api: Api<K>,
+async fn read<K: DeserializeOwned>(
+    context: &Context,
+    pod: &Pod,
+    kind: Kind,
     names: Vec<String>,
     data_bytes: fn(&K) -> usize,
     budget: &mut Budget,
 ) -> Result<BTreeMap<String, Option<K>>, String> {
     let mut objects = BTreeMap::new();
     for name in names.into_iter().collect::<BTreeSet<_>>() {
-        let failed = |error| format!("failed to get {} {name:?}: {}", K::kind(&()), crate::chain(error));
-        let mut object = api.get_opt(&name).await.map_err(failed)?;
+        let failed = |error| format!("failed to get {kind:?} {name:?}: {}", crate::chain(error));
+        let object = context.cache.get(pod, kind, &name).await.map_err(failed)?;
         let taken = budget.take(REQUEST_BYTES + object.as_ref().map_or(0, data_bytes));
-        taken.map_err(|exceeded| format!("{} {name:?} {exceeded}", K::kind(&())))?;
-        // Metadata is not needed, and can be as large as the data.
-        object.iter_mut().for_each(|object| *object.meta_mut() = ObjectMeta::default());
+        taken.map_err(|exceeded| format!("{kind:?} {name:?} {exceeded}"))?;
         objects.insert(name, object);
     }
     Ok(objects)

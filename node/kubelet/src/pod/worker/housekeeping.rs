@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
 use kube::api::{Api, ObjectMeta};
 use skep_clock::TimestampExt as _;
 use skep_kubernetes::nodeaffinity::{required_node_affinity, selects_node};
+use tokio_util::sync::CancellationToken;
 
 use super::super::runtime::Runtime;
 use super::super::status::REJECTED;
@@ -25,12 +27,17 @@ const PULL_ERROR_SHOWN: Duration = Duration::from_secs(2);
 /// How long admission waits for the Node. After that, the pod is admitted.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a restart waits for the update of volumes, which needs the API if a token is due.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The last update of the pod's volumes.
 #[derive(Default)]
 pub(super) struct VolumeRefresh {
     at: Timestamp,
     /// The pod's labels and annotations at that time.
     metadata: [Option<BTreeMap<String, String>>; 2],
+    /// Cancelled when the update has ended.
+    done: CancellationToken,
 }
 
 impl VolumeRefresh {
@@ -45,7 +52,7 @@ impl VolumeRefresh {
     }
 
     pub(super) fn record(&mut self, meta: &ObjectMeta, now: Timestamp) {
-        *self = Self { at: now, metadata: [meta.labels.clone(), meta.annotations.clone()] };
+        (self.at, self.metadata) = (now, [meta.labels.clone(), meta.annotations.clone()]);
     }
 }
 
@@ -176,9 +183,30 @@ impl Worker {
         if !can_start || !self.volumes.begin_if_due(&self.pod.metadata, now) {
             return;
         }
-        let work = sandbox::ensure_volumes(self.context.clone(), self.pod.clone(), self.key.clone(), Occasion::Update);
-        let key = self.key.clone();
+        self.spawn_refresh(Occasion::Update);
+    }
+
+    /// Writes changed ConfigMaps and Secrets to the volumes. A restart waits for the result.
+    pub(super) fn refresh_for_restart(&mut self) -> impl Future<Output = ()> + use<> {
+        if !self.tasks.is_busy(VOLUMES) {
+            self.spawn_refresh(Occasion::Restart);
+        }
+        tokio::time::timeout(REFRESH_TIMEOUT, self.volumes.done.clone().cancelled_owned()).map(drop)
+    }
+
+    fn spawn_refresh(&mut self, occasion: Occasion) {
+        self.volumes.done = CancellationToken::new();
+        let (key, done) = (self.key.clone(), self.volumes.done.clone());
+        let work = sandbox::ensure_volumes(self.context.clone(), self.pod.clone(), key.clone(), occasion);
+        let work = work.inspect(move |_| done.cancel());
         self.spawn(VOLUMES, async move { log_failure(&key, work.await.map_err(crate::chain)).await });
+    }
+
+    /// A pod has its volumes and devices from its first sandbox until it has finished.
+    pub(super) fn record_prepared(&self, runtime: &Runtime, is_finished: bool) {
+        if is_finished || runtime.ready_sandbox().is_some() {
+            self.context.cache.set_prepared(&self.key.uid, !is_finished);
+        }
     }
 
     pub(super) fn report_backoffs(&mut self, runtime: &Runtime, stop: bool, now: Timestamp) {
