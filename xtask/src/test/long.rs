@@ -10,7 +10,8 @@ const END_TO_END: [&str; 7] = [
     "test(/^(drain|node|node_limits|rollouts|servers|upgrade|usual_paths)::/) | test(/^containerd_that_dies/) \
      | test(/^network_policy_denies/) | test(cluster_policy::a_domain_name) | test(devices::containers_get) \
      | test(dns::names_outlive) | test(faults::a_cluster_whose) | test(/^fleet::(nodes_outlive|a_services_port)/) \
-     | test(ingress::proxies_outlive) | test(inspect::tables_are_read) | test(layer2::another_node)",
+     | test(ingress::proxies_outlive) | test(inspect::tables_are_read) | test(layer2::another_node) \
+     | test(/^outage::/)",
     // These replace or revoke its credentials.
     "test(/^rotation::/) | test(security::a_revoked) | test(fleet::joining)",
     // These fill its disk, its memory or its CPUs.

@@ -1,6 +1,6 @@
 //! Devices in real containers: from a device plugin, and from a DRA driver through CDI.
 
-mod driver;
+pub(crate) mod driver;
 
 use anyhow::Result;
 use serde_json::{Value, json};

@@ -34,6 +34,7 @@ mod monitoring;
 mod node;
 mod node_limits;
 mod operators;
+mod outage;
 mod pods;
 mod policy_preview;
 mod proxy;

@@ -31,7 +31,7 @@ const RESOURCE: &str = "files.skep.io/file";
 type Answer<T> = Result<Response<T>, Status>;
 
 #[derive(Clone)]
-pub(super) struct Driver {
+pub(crate) struct Driver {
     /// The node's directory.
     root: PathBuf,
     /// The kubeconfig has another port after a restart of the cluster.
@@ -40,12 +40,12 @@ pub(super) struct Driver {
     pub(super) broken: watch::Sender<&'static str>,
     /// The names of the claims that are prepared.
     pub(super) prepared: Arc<Mutex<BTreeSet<String>>>,
-    pub(super) is_registered: watch::Sender<bool>,
+    pub(crate) is_registered: watch::Sender<bool>,
 }
 
 impl Driver {
     /// Registers the DRA driver.
-    pub(super) async fn start(root: &Path, kubeconfig: PathBuf) -> Result<Self> {
+    pub(crate) async fn start(root: &Path, kubeconfig: PathBuf) -> Result<Self> {
         let (broken, is_registered) = (watch::Sender::new(""), watch::Sender::new(false));
         let driver = Self { root: root.to_owned(), kubeconfig, broken, prepared: Arc::default(), is_registered };
         for dir in ["cdi", "files"] {
@@ -60,7 +60,7 @@ impl Driver {
     }
 
     /// Registers the device plugin, if the node has removed its socket or never seen it.
-    pub(super) async fn register_plugin(&self) -> Result<()> {
+    pub(crate) async fn register_plugin(&self) -> Result<()> {
         let dir = self.root.join("device-plugins");
         let listener = UnixListener::bind(dir.join("files.sock"))?;
         tokio::spawn(Server::builder().serve_with_incoming(DevicePluginServer::new(self.clone()), incoming(listener)));
