@@ -193,7 +193,9 @@ impl PodWorkers {
 
     /// Starts workers for the cached pods. This list is incomplete, so no other pod is removed.
     fn run_cached(&self, workers: &mut JoinSet<String>) {
-        let pods = self.context.cache.pods();
+        let mut pods = self.context.cache.pods();
+        // After a rollback, a daemon without the cache may have removed pods.
+        pods.retain(|pod| self.context.options.pod_dir(&PodKey::of(pod).uid).exists());
         if !pods.is_empty() {
             tracing::warn!(pods = pods.len(), "no list of pods from the API server yet; running the cached ones");
             self.context.cache.set_online(false);
