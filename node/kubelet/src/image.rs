@@ -141,7 +141,13 @@ async fn pull_and_record(
 ) -> Result<v1::Image, String> {
     let repository = repository(reference);
     let of_node = credentials::matching(&credentials::of_node(&context.options.root_dir), &repository);
-    let all = [of_pod.clone(), of_node, context.providers.credentials(&repository).await].concat();
+    let of_plugins = context.providers.credentials(&repository).await;
+    let mut all: Vec<_> =
+        of_pod.iter().chain(&of_node).chain(&of_plugins).map(|found| Some(found.auth.clone())).collect();
+    // An expired login in the node's file must not keep pods from public images.
+    if of_pod.is_empty() && of_plugins.is_empty() {
+        all.push(None);
+    }
     let pull = context.pulls.begin(&context.cri, &repository).await;
     let pull = pull.map_err(|error| format!("failed to record the image pull: {error}"))?;
     match pull_with_any(context, reference, &all, sandbox).await {
@@ -152,40 +158,57 @@ async fn pull_and_record(
             pull.succeed(&image.id, of_pod.get(index).map(Credential::login)).await;
             Ok(image)
         }
-        Err(error) => {
-            pull.fail().await;
-            Err(error)
+        Err(errors) => {
+            // Without a response, the runtime may have stored the image.
+            if errors.iter().all(is_response) {
+                pull.fail().await;
+            }
+            Err(describe(&errors))
         }
     }
 }
 
-/// Pulls an image with the first credential that the registry accepts, or anonymously if there are
-/// none. Returns the runtime's name for the image, and the index of the attempt.
+/// Pulls an image with the first credential that the registry accepts. `None` is anonymous.
+/// Returns the runtime's name for the image, and the index of the attempt.
 async fn pull_with_any(
     context: &Context,
     reference: &str,
-    credentials: &[Credential],
+    credentials: &[Option<v1::AuthConfig>],
     sandbox: &v1::PodSandboxConfig,
-) -> Result<(String, usize), String> {
+) -> Result<(String, usize), Vec<skep_cri::Error>> {
     let mut errors = Vec::new();
-    for index in 0..credentials.len().max(1) {
+    for (index, auth) in credentials.iter().enumerate() {
         let request = v1::PullImageRequest {
             image: Some(v1::ImageSpec { image: reference.to_owned(), ..v1::ImageSpec::default() }),
-            auth: credentials.get(index).map(|credential| credential.auth.clone()),
+            auth: auth.clone(),
             sandbox_config: Some(sandbox.clone()),
         };
         let error = match context.cri.pull_image(request, context.options.pulls.progress_timeout).await {
             Ok(pulled) => return Ok((pulled.image_ref, index)),
             Err(error) => error,
         };
-        errors.push(if error.code() == Some(tonic::Code::Unknown) { error.message() } else { error.to_string() });
+        errors.push(error);
         // Another credential would wait just as long.
-        if error.is_timeout() {
+        if errors.last().is_some_and(skep_cri::Error::is_timeout) {
             break;
         }
     }
-    errors.dedup();
-    Err(if errors.len() > 1 { format!("[{}]", errors.join(", ")) } else { errors.concat() })
+    Err(errors)
+}
+
+/// Only the errors of the connection have a source.
+fn is_response(error: &skep_cri::Error) -> bool {
+    matches!(error, skep_cri::Error::Call(status) if std::error::Error::source(&**status).is_none())
+}
+
+/// The errors of all attempts, as the kubelet prints them.
+fn describe(errors: &[skep_cri::Error]) -> String {
+    let text = |error: &skep_cri::Error| {
+        if error.code() == Some(tonic::Code::Unknown) { error.message() } else { error.to_string() }
+    };
+    let mut texts: Vec<String> = errors.iter().map(text).collect();
+    texts.dedup();
+    if texts.len() > 1 { format!("[{}]", texts.join(", ")) } else { texts.concat() }
 }
 
 /// The pod's `imagePullSecrets` credentials for an image. An event names unusable Secrets.

@@ -14,6 +14,10 @@ use skep_cri::v1;
 use super::records::Login;
 use super::reference::{registry, repository, split};
 
+/// The credentials in a pod's pull Secrets that are tried for one image. Less specific ones are
+/// ignored.
+#[doc(alias = "limit")]
+const PULL_CREDENTIALS_MAX: usize = 32;
 /// Decodes what either of Go's padded and unpadded encodings does.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
@@ -153,6 +157,7 @@ pub(super) fn matching(credentials: &[Credential], image: &str) -> Vec<Credentia
     let repository = repository(image);
     let mut fitting: Vec<_> = credentials.iter().filter(|held| held.pattern.fits(&repository)).cloned().collect();
     fitting.sort_by(|a, b| b.pattern.cmp(&a.pattern));
+    fitting.truncate(PULL_CREDENTIALS_MAX);
     fitting
 }
 
@@ -215,6 +220,8 @@ mod tests {
         assert_eq!(users("busybox:latest"), "hub");
         assert_eq!(users("docker.io/library/busybox"), "hub");
         assert_eq!(matching(&credentials, "busybox")[0].auth.password, "a:b");
+        let many = vec![matching(&credentials, "busybox").remove(0); PULL_CREDENTIALS_MAX + 1];
+        assert_eq!(matching(&many, "busybox").len(), PULL_CREDENTIALS_MAX);
         assert_eq!(read(&secret(".dockercfg", &auths)).unwrap(), credentials);
     }
 

@@ -59,7 +59,8 @@ impl Pulls {
 
     /// Updates the records from the runtime's images, and writes what has changed.
     pub(crate) async fn sync(&self, cri: &skep_cri::Client) -> anyhow::Result<()> {
-        let mut writer = self.writer.lock().await;
+        // A pull that holds the lock writes the file, and eviction must not wait for it.
+        let Ok(mut writer) = self.writer.try_lock() else { return Ok(()) };
         self.observe(cri, &mut writer).await?;
         Ok(self.save(&mut writer)?)
     }
