@@ -152,8 +152,7 @@ impl PodWorkers {
                             self.remove_orphaned_dirs(&mut workers);
                         }
                         self.listed.cancel();
-                        // Only now can orphans be recognised, so every pod in the runtime is
-                        // compared again.
+                        // Only now can orphans be recognised, so all pods are compared again.
                         fingerprints.clear();
                         relist_due.notify_one();
                     }
