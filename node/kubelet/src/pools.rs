@@ -12,10 +12,10 @@ const NAMESPACE_PULLS_MAX: usize = 16;
 /// four times as many. Further ones wait.
 #[doc(alias = "limit")]
 const NAMESPACE_STARTS_MAX: usize = 16;
-/// The Secrets and ConfigMaps of one namespace that a node watches. All together have twice as
-/// many. Further ones are read once a minute.
+/// The Secrets and ConfigMaps of one namespace that a node watches. All together have three times
+/// as many. Further ones are read once a minute, and for each start while the API is up.
 #[doc(alias = "limit")]
-const NAMESPACE_WATCHES_MAX: usize = 450;
+const NAMESPACE_WATCHES_MAX: usize = 300;
 
 pub(crate) static PULLS: Pool = Pool::new::<{ 8 * NAMESPACE_PULLS_MAX }, NAMESPACE_PULLS_MAX>();
 /// By namespace and image, so that the replicas of one workload leave pulls to the others.
@@ -23,7 +23,7 @@ pub(crate) static PULLS_OF_IMAGE: Pool = Pool::new::<{ usize::MAX }, { NAMESPACE
 pub(crate) static STARTS: Pool = Pool::new::<{ 4 * NAMESPACE_STARTS_MAX }, NAMESPACE_STARTS_MAX>();
 /// The payloads of generated volumes that are in memory.
 pub(crate) static PAYLOADS: Pool = Pool::new::<4, 2>();
-pub(crate) static OBJECT_WATCHES: Pool = Pool::new::<{ 2 * NAMESPACE_WATCHES_MAX }, NAMESPACE_WATCHES_MAX>();
+pub(crate) static OBJECT_WATCHES: Pool = Pool::new::<{ 3 * NAMESPACE_WATCHES_MAX }, NAMESPACE_WATCHES_MAX>();
 /// The lists that precede these watches.
 pub(crate) static OBJECT_LISTS: Pool = Pool::new::<16, 4>();
 /// RSA keys take seconds of CPU time.

@@ -128,7 +128,7 @@ fn mount_lists(pod: &Pod) -> impl Iterator<Item = &Vec<VolumeMount>> {
     lists.chain(added.map(|container| &container.volume_mounts)).flatten()
 }
 
-fn used_volumes(pod: &Pod) -> HashSet<&str> {
+pub(crate) fn used_volumes(pod: &Pod) -> HashSet<&str> {
     let added = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
     let devices = crate::pod::containers(pod).map(|container| &container.volume_devices);
     let devices = devices.chain(added.map(|container| &container.volume_devices)).flatten().flatten();
@@ -163,7 +163,8 @@ async fn mount_volume(
         return Err(failed("this kind of volume does not support volumeMode Block"));
     }
     let record = records(&pod_dir, *plugin).join(&volume.name);
-    let request = MountRequest { context, pod, key, source: &source, record, is_mounted: mounted.is_some(), space };
+    let request =
+        MountRequest { context, pod, key, source: &source, record, is_mounted: mounted.is_some(), occasion, space };
     let is_first = is_update && mounted.is_none();
     if is_first {
         fs::write(&unfinished, "").map_err(file("cannot write", &unfinished))?;

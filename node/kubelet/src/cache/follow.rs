@@ -17,7 +17,7 @@ use crate::pools::{OBJECT_LISTS, OBJECT_WATCHES};
 /// The range of a watch's duration, as in client-go.
 const WATCH_S: std::ops::Range<u64> = 300..600;
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The interval between reads of an object that waits for a watch.
+/// The interval between reads of an object that has no watch.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// The range of the delay between two watches.
 const DELAY_MS: std::ops::Range<u64> = 200..1_000;
@@ -32,8 +32,9 @@ pub(super) async fn run(cache: Cache, key: Key) {
         if let Err(error) = followed {
             tracing::debug!(?key, error = crate::chain(error), "failed to watch an object; retrying");
             cache.store().set_stale(&key);
-            // Only the node's Lease is retried during an outage, not hundreds of watches.
-            while had_failed && online.changed().await.is_ok() && !cache.is_online() {}
+            // During an outage, the node's Lease is retried often, and hundreds of watches rarely.
+            let is_back = async { while had_failed && online.changed().await.is_ok() && !cache.is_online() {} };
+            let _either = timeout(POLL_INTERVAL, is_back).await;
         }
         sleep(Duration::from_millis(rand::random_range(DELAY_MS))).await;
     }
@@ -50,14 +51,23 @@ pub(super) async fn get(client: &Client, key: &Key) -> Result<Vec<u8>> {
 /// Lists the object, and follows one watch to its end.
 async fn list_and_watch(cache: &Cache, key: &Key) -> Result<()> {
     let uri = format!("{}?fieldSelector=metadata.name%3D{}", key.collection(), key.name);
-    let mut turn = pin!(OBJECT_WATCHES.acquire(&key.namespace));
+    let seconds = rand::random_range(WATCH_S);
+    let mut turn = Box::pin(OBJECT_WATCHES.acquire(&key.namespace));
     let (version, _permit) = loop {
-        let version = list(cache, key, &uri).await?;
+        let (version, is_immutable) = list(cache, key, &uri).await?;
+        if is_immutable {
+            drop(turn);
+            cache.store().set_polled(key, false);
+            // It can still be deleted and created again.
+            sleep(Duration::from_secs(seconds)).await;
+            return Ok(());
+        }
+        cache.store().set_polled(key, true);
         if let Ok(permit) = timeout(POLL_INTERVAL, &mut turn).await {
             break (version, permit);
         }
     };
-    let seconds = rand::random_range(WATCH_S);
+    cache.store().set_polled(key, false);
     let request = Request::get(format!("{uri}&watch=true&resourceVersion={version}&timeoutSeconds={seconds}"));
     let watch = async {
         let mut events = pin!(cache.client.request_events(request.body(Vec::new())?).await?);
@@ -75,13 +85,14 @@ async fn list_and_watch(cache: &Cache, key: &Key) -> Result<()> {
     timeout(Duration::from_secs(seconds).saturating_add(LIST_TIMEOUT), watch).await?
 }
 
-/// Stores the object, and returns the list's resource version.
-async fn list(cache: &Cache, key: &Key, uri: &str) -> Result<String> {
+/// Stores the object. Returns the list's resource version, and whether the object is immutable.
+async fn list(cache: &Cache, key: &Key, uri: &str) -> Result<(String, bool)> {
     let _permit = OBJECT_LISTS.acquire(&key.namespace).await;
     let mut list: Value = timeout(LIST_TIMEOUT, cache.client.request(Request::get(uri).body(Vec::new())?)).await??;
+    let is_immutable = list["items"][0]["immutable"] == true;
     let json = encode(list.pointer_mut("/items/0").map(Value::take).unwrap_or_default());
     cache.store().put(key, &json);
-    Ok(list["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned())
+    Ok((list["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned(), is_immutable))
 }
 
 /// Encodes an object without most of its metadata, which can be as large as its data.

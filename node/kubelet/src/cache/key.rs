@@ -8,6 +8,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::env::Sources;
 use crate::pod::{containers, ephemeral};
+use crate::volume::{sources_of, used_volumes};
 
 /// The length of a DNS subdomain (RFC 1123).
 const NAME_LEN_MAX: usize = 253;
@@ -77,7 +78,8 @@ pub(super) fn references(pod: &Pod) -> BTreeSet<Key> {
     spec.runtime_class_name.iter().for_each(|name| add(Kind::RuntimeClass, name));
     spec.image_pull_secrets.iter().flatten().for_each(|secret| add(Kind::Secret, &secret.name));
     let added = ephemeral(spec);
-    let of_volumes = spec.volumes.iter().flatten().map(crate::volume::sources_of);
+    let used = used_volumes(pod);
+    let of_volumes = spec.volumes.iter().flatten().filter(|volume| used.contains(&*volume.name)).map(sources_of);
     for (config_maps, secrets) in containers(pod).chain(&added).map(Sources::of).chain(of_volumes) {
         config_maps.iter().for_each(|name| add(Kind::ConfigMap, name));
         secrets.iter().for_each(|name| add(Kind::Secret, name));

@@ -60,6 +60,8 @@ struct Entry {
     generation: u64,
     /// Since when changes may have been missed.
     stale_since: Option<Timestamp>,
+    /// The object waits for a watch, so changes arrive late.
+    is_polled: bool,
     _watch: DropGuard,
 }
 
@@ -144,7 +146,14 @@ impl Store {
             } else if self.usage.take(&key.namespace, ENTRY_BYTES) {
                 let (stop, stale_since) = (self.stop.child_token(), Some(self.contacted_at));
                 watches.extend((key.kind != Kind::ServiceLinks).then(|| (key.clone(), stop.clone())));
-                let entry = Entry { users: 1, bytes: 0, generation: 0, stale_since, _watch: stop.drop_guard() };
+                let entry = Entry {
+                    users: 1,
+                    bytes: 0,
+                    generation: 0,
+                    stale_since,
+                    is_polled: false,
+                    _watch: stop.drop_guard(),
+                };
                 self.entries.insert(key.clone(), entry);
             } else {
                 tracked.is_incomplete = true;
@@ -193,7 +202,8 @@ impl Store {
     pub(super) fn look_up(&mut self, uid: &str, key: &Key) -> Found {
         let is_first = self.pods.get_mut(uid).and_then(|tracked| tracked.keys.get_mut(key)).map(std::mem::take);
         let Some((is_first, entry)) = is_first.zip(self.entries.get(key)) else { return Found::default() };
-        Found { json: self.read(key), generation: entry.generation, is_current: entry.stale_since.is_none(), is_first }
+        let is_current = entry.stale_since.is_none() && !entry.is_polled;
+        Found { json: self.read(key), generation: entry.generation, is_current, is_first }
     }
 
     pub(super) fn read(&self, key: &Key) -> Option<Vec<u8>> {
@@ -221,6 +231,12 @@ impl Store {
             entry.bytes = json.len();
         } else {
             self.usage.release(&key.namespace, json.len());
+        }
+    }
+
+    pub(super) fn set_polled(&mut self, key: &Key, is_polled: bool) {
+        if let Some(entry) = self.entries.get_mut(key) {
+            entry.is_polled = is_polled;
         }
     }
 

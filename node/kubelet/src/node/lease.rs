@@ -25,7 +25,8 @@ pub(crate) async fn run(context: SharedContext, node_uid: watch::Receiver<String
     loop {
         let uid = node_uid.borrow().clone();
         let renewed = renew(&api, &context.options.node_name, &uid, held.take()).await;
-        context.cache.set_online(renewed.is_ok());
+        let is_refused = matches!(&renewed, Err(kube::Error::Api(status)) if status.code < 500);
+        context.cache.set_online(renewed.is_ok() || is_refused);
         let wait = match renewed {
             Ok(lease) => {
                 held = Some(lease);

@@ -67,6 +67,15 @@ pub(super) fn is_refused(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(refused) if matches!(refused.code, 400 | 413 | 422))
 }
 
+/// The status without the timestamps that change with each sync until it is stored.
+pub(super) fn without_times(mut status: PodStatus) -> PodStatus {
+    status.start_time = None;
+    for condition in status.conditions.iter_mut().flatten() {
+        (condition.last_probe_time, condition.last_transition_time) = (None, None);
+    }
+    status
+}
+
 /// The status without the parts whose size the pod's author chooses.
 fn brief(mut status: PodStatus) -> PodStatus {
     let cut = |text: &mut String| text.truncate(text.floor_char_boundary(BRIEF_TEXT_BYTES_MAX));

@@ -98,9 +98,8 @@ struct Worker {
     tasks: Tasks,
     /// The status update in progress, if any.
     status_update: JoinSet<kube::Result<Option<Pod>>>,
-    /// The last one has had a late response. The next sync waits longer, or else a status that is
-    /// slowly refused would be sent without end.
-    was_status_late: bool,
+    /// The status of an update that has continued in the background, unless it has failed.
+    late_status: Option<PodStatus>,
     waits: Waits,
     backoffs: Backoffs,
     /// Reason and message, if the kubelet has failed the pod.
@@ -150,7 +149,7 @@ impl Worker {
             observer: Observer::default(),
             tasks: Tasks::default(),
             status_update: JoinSet::new(),
-            was_status_late: false,
+            late_status: None,
             waits: Waits::default(),
             backoffs: Backoffs::default(),
             failed: None,
@@ -195,7 +194,7 @@ impl Worker {
                 _ = devices.next(), if self.context.devices.has(&self.key.uid) => {}
                 Some(done) = self.tasks.running.join_next(), if !self.tasks.running.is_empty() => self.finish_task(done),
                 Some(done) = self.status_update.join_next() => {
-                    self.was_status_late = self.finish_status_update(done).is_ok();
+                    self.late_status = self.finish_status_update(done).ok().and(self.late_status.take());
                 }
                 () = tokio::time::sleep(wait) => {}
             }
@@ -368,12 +367,19 @@ impl Worker {
         if !self.status_update.is_empty() {
             return Err(Next::Wait(RETRY));
         }
+        let sent = Some(report::without_times(status.clone()));
+        // Otherwise a status that is refused slowly would be sent without end.
+        if self.late_status.take() == sent {
+            return Ok(());
+        }
         let (client, pod) = (self.context.client.clone(), self.pod.clone());
         self.status_update.spawn(async move { report::report(&client, &pod, &status).await });
-        let wait = if std::mem::take(&mut self.was_status_late) { RESYNC } else { STATUS_WAIT };
-        match tokio::time::timeout(wait, self.status_update.join_next()).await {
+        match tokio::time::timeout(STATUS_WAIT, self.status_update.join_next()).await {
             Ok(Some(done)) => self.finish_status_update(done),
-            Ok(None) | Err(_) => Err(Next::Wait(RETRY)),
+            Ok(None) | Err(_) => {
+                self.late_status = sent;
+                Err(Next::Wait(RETRY))
+            }
         }
     }
 

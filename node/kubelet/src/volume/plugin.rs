@@ -6,7 +6,6 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::Error;
 use super::claim::Source;
 use super::csi::Csi;
 use super::empty_dir::EmptyDir;
@@ -17,6 +16,7 @@ use super::local::Local;
 use super::nfs::Nfs;
 use super::ownership::Policy;
 use super::usage::Usage;
+use super::{Error, Occasion};
 use crate::context::SharedContext;
 use crate::pod::PodKey;
 
@@ -87,6 +87,7 @@ pub(super) struct MountRequest<'a> {
     pub(super) record: PathBuf,
     /// The pod runs with the volume, which may have to be updated.
     pub(super) is_mounted: bool,
+    pub(super) occasion: Occasion,
     pub(super) space: &'a Space,
 }
 

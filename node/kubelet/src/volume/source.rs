@@ -12,9 +12,9 @@ use kube::api::{Api, PostParams};
 use serde::de::DeserializeOwned;
 use skep_https::ClusterTrust;
 
-use super::Error;
 use super::payload::Credential;
 use super::plugin::{self, MountRequest};
+use super::{Error, Occasion};
 use crate::budget::Budget;
 use crate::cache::Kind;
 use crate::context::Context;
@@ -99,8 +99,14 @@ pub(super) async fn tokens(request: &MountRequest<'_>) -> Result<Vec<Credential>
     }
     for wanted in wanted {
         let expiration_s = wanted.expiration_seconds.unwrap_or(EXPIRATION_S);
-        let held = read_fresh_token(&request.record.join(&wanted.path), expiration_s, Timestamp::now());
-        let token = match held.filter(|held| !request.context.options.trust.borrow().is_stale_token(held.as_bytes())) {
+        let file = request.record.join(&wanted.path);
+        let held = match request.occasion {
+            // A restart does not wait for the API. The next update renews the token.
+            Occasion::Restart => std::fs::read_to_string(&file).ok(),
+            Occasion::Start | Occasion::Update => read_fresh_token(&file, expiration_s, Timestamp::now())
+                .filter(|held| !request.context.options.trust.borrow().is_stale_token(held.as_bytes())),
+        };
+        let token = match held {
             Some(token) => token,
             None => {
                 let created = create_token(request, wanted.audience.as_deref(), expiration_s).await;

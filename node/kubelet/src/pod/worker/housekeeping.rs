@@ -27,8 +27,10 @@ const PULL_ERROR_SHOWN: Duration = Duration::from_secs(2);
 /// How long admission waits for the Node. After that, the pod is admitted.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a restart waits for the update of volumes, which needs the API if a token is due.
+/// How long a restart waits for the update of volumes, which may queue behind a periodic one.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The key of that update's task.
+const RESTART_VOLUMES: &str = "/restart-volumes";
 
 /// The last update of the pod's volumes.
 #[derive(Default)]
@@ -36,7 +38,7 @@ pub(super) struct VolumeRefresh {
     at: Timestamp,
     /// The pod's labels and annotations at that time.
     metadata: [Option<BTreeMap<String, String>>; 2],
-    /// Cancelled when the update has ended.
+    /// Cancelled when the update for a restart has ended.
     done: CancellationToken,
 }
 
@@ -183,23 +185,21 @@ impl Worker {
         if !can_start || !self.volumes.begin_if_due(&self.pod.metadata, now) {
             return;
         }
-        self.spawn_refresh(Occasion::Update);
+        let work = sandbox::ensure_volumes(self.context.clone(), self.pod.clone(), self.key.clone(), Occasion::Update);
+        let key = self.key.clone();
+        self.spawn(VOLUMES, async move { log_failure(&key, work.await.map_err(crate::chain)).await });
     }
 
     /// Writes changed ConfigMaps and Secrets to the volumes. A restart waits for the result.
     pub(super) fn refresh_for_restart(&mut self) -> impl Future<Output = ()> + use<> {
-        if !self.tasks.is_busy(VOLUMES) {
-            self.spawn_refresh(Occasion::Restart);
+        if !self.tasks.is_busy(RESTART_VOLUMES) {
+            self.volumes.done = CancellationToken::new();
+            let (context, done) = (self.context.clone(), self.volumes.done.clone());
+            let work = sandbox::ensure_volumes(context, self.pod.clone(), self.key.clone(), Occasion::Restart);
+            // After a failure, which is reported as an Event, the container gets the old files.
+            self.spawn(RESTART_VOLUMES, work.inspect(move |_| done.cancel()).map(|_| None));
         }
         tokio::time::timeout(REFRESH_TIMEOUT, self.volumes.done.clone().cancelled_owned()).map(drop)
-    }
-
-    fn spawn_refresh(&mut self, occasion: Occasion) {
-        self.volumes.done = CancellationToken::new();
-        let (key, done) = (self.key.clone(), self.volumes.done.clone());
-        let work = sandbox::ensure_volumes(self.context.clone(), self.pod.clone(), key.clone(), occasion);
-        let work = work.inspect(move |_| done.cancel());
-        self.spawn(VOLUMES, async move { log_failure(&key, work.await.map_err(crate::chain)).await });
     }
 
     /// A pod has its volumes and devices from its first sandbox until it has finished.
