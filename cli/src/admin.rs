@@ -2,16 +2,16 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result};
-use kube::config::{KubeConfigOptions, Kubeconfig};
-use kube::{Client, Config};
+use anyhow::Result;
+use kube::Client;
+use kube::config::Kubeconfig;
 
 use crate::settings::default_state_dir;
 
 /// Flags that select the cluster to administer.
 #[derive(clap::Args)]
 pub(crate) struct Admin {
-    /// Path to the admin kubeconfig [default: the kubeconfig of cluster NAME].
+    /// Path to the admin kubeconfig [default: the kubeconfig of cluster NAME, else ~/.kube/config].
     #[arg(long, env = "KUBECONFIG", global = true)]
     kubeconfig: Option<PathBuf>,
     /// The cluster's name.
@@ -20,9 +20,9 @@ pub(crate) struct Admin {
 }
 
 impl Admin {
+    /// Reads the kubeconfig's current context.
     pub(crate) fn read(&self) -> Result<Kubeconfig> {
-        let path = self.kubeconfig.clone().unwrap_or_else(|| default_state_dir(&self.name).join("admin.kubeconfig"));
-        Kubeconfig::read_from(&path).with_context(|| format!("read {}", path.display()))
+        Ok(skep_kubeconfig::current(skep_kubeconfig::read(find(self.kubeconfig.clone(), &self.name).as_deref())?))
     }
 
     /// Returns a client with admin credentials.
@@ -31,7 +31,14 @@ impl Admin {
     }
 }
 
+/// Returns `kubeconfig`, else that of the cluster `name`. `None` selects the user's default, which
+/// never stands in for a cluster that was named.
+pub(crate) fn find(kubeconfig: Option<PathBuf>, name: &str) -> Option<PathBuf> {
+    let own = default_state_dir(name).join("admin.kubeconfig");
+    kubeconfig.or_else(|| (name != "skep" || std::fs::File::open(&own).is_ok()).then_some(own))
+}
+
+/// Async because the client starts a task.
 pub(crate) async fn client(kubeconfig: Kubeconfig) -> Result<Client> {
-    let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
-    Ok(Client::try_from(config)?)
+    Ok(skep_kubeconfig::client(skep_kubeconfig::config(kubeconfig)?)?)
 }

@@ -179,9 +179,9 @@ async fn select(client: &Client, Selection { ids, user, file }: &Selection) -> R
 
 /// Reads the certificate from a PEM file or a kubeconfig.
 fn read(file: &Path) -> Result<IssuedCertificate> {
-    let record =
-        IssuedCertificate::of_pem(&std::fs::read(file)?).or_else(|| of_kubeconfig(Kubeconfig::read_from(file).ok()?));
-    record.context("expected a client certificate in PEM, or a kubeconfig with one client-certificate-data")
+    let record = IssuedCertificate::of_pem(&std::fs::read(file)?)
+        .or_else(|| of_kubeconfig(skep_kubeconfig::read(Some(file)).ok()?));
+    record.context("expected a client certificate in PEM, or a kubeconfig with one client certificate")
 }
 
 fn of_kubeconfig(config: Kubeconfig) -> Option<IssuedCertificate> {
@@ -190,8 +190,14 @@ fn of_kubeconfig(config: Kubeconfig) -> Option<IssuedCertificate> {
 
 /// Returns the PEM certificate, if exactly one user has one.
 fn only_certificate(config: Kubeconfig) -> Option<Vec<u8>> {
-    let mut certificates = config.auth_infos.into_iter().filter_map(|user| user.auth_info?.client_certificate_data);
-    STANDARD.decode(certificates.next().filter(|_| certificates.next().is_none())?).ok()
+    let mut certificates = config.auth_infos.into_iter().filter_map(|named| {
+        let user = named.auth_info?;
+        match user.client_certificate_data {
+            Some(data) => STANDARD.decode(data).ok(),
+            None => std::fs::read(user.client_certificate?).ok(),
+        }
+    });
+    certificates.next().filter(|_| certificates.next().is_none())
 }
 
 fn text(records: &[IssuedCertificate]) -> Text {

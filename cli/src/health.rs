@@ -4,7 +4,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use kube::config::Kubeconfig;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -14,7 +13,7 @@ pub(crate) const NODE_HEALTH: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(
 /// Checks that the server of a kubeconfig is ready.
 pub(crate) async fn check_api(kubeconfig: &Path) -> Result<()> {
     let request = http::Request::get("/readyz").body(Vec::new())?;
-    let client = crate::admin::client(Kubeconfig::read_from(kubeconfig)?).await?;
+    let client = crate::admin::client(skep_kubeconfig::read(Some(kubeconfig))?).await?;
     client.request_text(request).await.map(drop).context("get /readyz")
 }
 

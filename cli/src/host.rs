@@ -7,6 +7,7 @@ pub(crate) mod check;
 mod daemon;
 pub(crate) mod doctor;
 mod drain;
+mod environment;
 pub(crate) mod firewall;
 pub(crate) mod install;
 mod interfaces;
@@ -26,6 +27,7 @@ use anyhow::{Context as _, Result, ensure};
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
+use self::environment::load_environment;
 use self::machine::Machine;
 use crate::config::{self, Config};
 use crate::subprocess::output;
@@ -87,23 +89,6 @@ pub(crate) fn admin_kubeconfig() -> Result<Option<PathBuf>> {
     }
     let server: crate::server::Args = Config::read(Path::new(config::PATH))?.parse("server", &[])?;
     Ok(Some(server.kubeconfig()).filter(|path| path.exists()))
-}
-
-/// Loads the daemons' environment variables, which some settings need, such as an S3 backup bucket.
-/// The process must still be single-threaded.
-fn load_environment() -> Result<()> {
-    if !nix::unistd::geteuid().is_root() {
-        return Ok(());
-    }
-    let text = if_found(fs::read_to_string(ENVIRONMENT)).with_context(|| format!("read {ENVIRONMENT}"))?;
-    let lines = text.iter().flat_map(|text| text.lines()).map(str::trim);
-    for line in lines.filter(|line| !line.starts_with(['#', ';', '=']) && !line.contains('\0')) {
-        if let Some((name, value)) = line.split_once('=') {
-            // SAFETY: commands call this before they start a thread.
-            unsafe { std::env::set_var(name.trim(), value.trim().trim_matches(['"', '\''])) };
-        }
-    }
-    Ok(())
 }
 
 fn user_exists() -> Result<bool> {

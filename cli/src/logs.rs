@@ -8,11 +8,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use futures::{AsyncBufReadExt, TryStreamExt};
 use jiff::Timestamp;
-use kube::config::KubeConfigOptions;
-use kube::{Client, Config};
+use kube::Client;
 use serde::Deserialize;
 
-use crate::settings::{self, default_state_dir, duration};
+use crate::settings::{self, duration};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -107,20 +106,7 @@ async fn print(args: &Args) -> Result<ExitCode> {
 
 /// Returns a client for `kubeconfig`, else for the cluster `name`, else for the user's default.
 pub(crate) async fn client(kubeconfig: Option<PathBuf>, name: &str) -> Result<Client> {
-    let own = default_state_dir(name).join("admin.kubeconfig");
-    let path = kubeconfig.or_else(|| Some(own).filter(|own| own.exists()));
-    let options = KubeConfigOptions::default();
-    let mut config = match path {
-        Some(path) => {
-            let kubeconfig = kube::config::Kubeconfig::read_from(&path);
-            Config::from_custom_kubeconfig(kubeconfig.with_context(|| format!("read {}", path.display()))?, &options)
-                .await?
-        }
-        None => Config::from_kubeconfig(&options).await.context("find a kubeconfig")?,
-    };
-    // The stream may be idle for hours.
-    config.read_timeout = None;
-    Ok(Client::try_from(config)?)
+    crate::admin::client(skep_kubeconfig::read(crate::admin::find(kubeconfig, name).as_deref())?).await
 }
 
 /// Builds the request path: the log of the pod `-`, which stands for all pods.

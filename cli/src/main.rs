@@ -119,6 +119,11 @@ fn main() -> ExitCode {
     if skep_noded::is_ingress_proxy(&called_as) {
         return skep_noded::ingress_proxy_main();
     }
+    // kubectl treats an empty value as unset, but clap rejects it.
+    if std::env::var_os("KUBECONFIG").is_some_and(|list| list.is_empty()) {
+        // SAFETY: no thread has been started.
+        unsafe { std::env::remove_var("KUBECONFIG") };
+    }
     let outcome = config::expand(std::env::args_os().collect()).and_then(|words| run(Args::parse_from(words).verb));
     outcome.unwrap_or_else(|error| {
         eprintln!("skep: {}", describe(&error));

@@ -45,6 +45,19 @@ Example: skep store snapshot restore store.snapshot --state-dir /var/lib/skep/sk
 Copy pki/ of the old state directory first: it has the keys for Secrets, which are encrypted in the
 snapshot, and the CA that nodes and users trust. Then start `skep server` as before.";
 
+const AFTER_RESTORE: &str = "\
+If another server has a newer version of that file, copy it here before you start this one.
+Otherwise, repeat any later revocations when the server runs:
+  skep certificate list
+  skep certificate revoke --user NAME       or --file KUBECONFIG
+  kubectl delete node NAME
+  skep certificate rotate-ca                if you do not know which: invalidates all kubeconfigs
+
+Tokens, service accounts and role bindings that were deleted after the snapshot are back. Delete them again:
+  skep token list
+  skep token delete ID
+  kubectl get serviceaccounts,secrets,rolebindings,clusterrolebindings --all-namespaces";
+
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
@@ -163,6 +176,7 @@ pub(crate) fn run(args: Args) -> Result<ExitCode> {
         }
         Verb::Snapshot(Snapshot::Restore { file, keep_revision }) => {
             warn_without_hash(file);
+            let revocations = describe_revocations(&state_dir)?;
             skep_server::restore_store(file, &state_dir, *keep_revision)?;
             if !state_dir.join("pki").exists() {
                 eprintln!(
@@ -171,10 +185,21 @@ pub(crate) fn run(args: Args) -> Result<ExitCode> {
                 );
             }
             println!("restored to {}: start `skep server --state-dir {0}`", state_dir.display());
+            println!("\n{revocations}\n{AFTER_RESTORE}");
             Ok(ExitCode::SUCCESS)
         }
         _ => settings::block_on(ask(args, state_dir)),
     }
+}
+
+/// Says which revocations survive a restore.
+fn describe_revocations(state_dir: &std::path::Path) -> Result<String> {
+    let (file, count) = (state_dir.join(skep_server::LEDGER_FILE), skep_server::count_saved_revocations(state_dir)?);
+    let Ok(modified) = file.metadata().and_then(|file| file.modified()) else {
+        return Ok(format!("Certificates revoked after the snapshot are valid again: {} is missing.", file.display()));
+    };
+    let modified = jiff::Timestamp::try_from(modified)?;
+    Ok(format!("The revocations in {} stay in force ({count}, saved at {modified:.0}).", file.display()))
 }
 
 async fn serve_until_stopped(options: StoreServerOptions) -> Result<()> {

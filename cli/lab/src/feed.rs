@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kube::config::{Config, KubeConfigOptions, Kubeconfig};
 use serde_json::{Value, json};
 use skep_guard::{Netns, Process, VethEnd, connect, stopping, wait_until};
 use tempfile::TempDir;
@@ -66,9 +65,8 @@ impl Feed {
         wait_until("the API server", WITHIN, || Ok(process.try_wait()?.is_some() || kubeconfig.exists()))?;
         ensure!(kubeconfig.exists(), "the API server: {}", fs::read_to_string(&log).unwrap_or_default());
         let client = self.runtime.block_on(async {
-            let kubeconfig = Kubeconfig::read_from(&kubeconfig)?;
-            let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
-            anyhow::Ok(kube::Client::try_from(config)?)
+            let config = skep_kubeconfig::infer(Some(&kubeconfig), None)?;
+            anyhow::Ok(skep_kubeconfig::client(config)?)
         })?;
         self.server = Some(Server { _process: process, dir, client });
         self.runtime.block_on(async {

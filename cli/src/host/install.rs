@@ -12,6 +12,7 @@ use skep_join::{CaHash, Identity, Trust};
 use skep_server::{Token, TokenUse};
 
 use super::daemon::{Daemon, has_systemd};
+use super::environment::ProxyVariables;
 use super::machine::{Node, Server, Wait};
 use super::plan::{Consent, Plan};
 use super::{
@@ -106,7 +107,9 @@ enum Role {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    let variables = ProxyVariables::observe();
     let earlier = Record::find()?;
+    variables.restore()?;
     let record = args.record(earlier.as_ref())?;
     let held = Path::new(config::PATH).exists().then_some(Path::new(config::PATH));
     let source = args.config.as_deref().or(held);
@@ -131,6 +134,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         write(config::PATH, text.as_bytes(), 0o600)?;
         write(RECORD, serde_json::to_vec_pretty(&record)?.as_slice(), 0o644)
     });
+    variables.plan_save(&mut plan);
     if Path::new(BINARY).exists() {
         ensure!(is_installed_binary(OWN_BINARY)?, "another version is installed: use `skep upgrade`");
     } else {

@@ -8,7 +8,6 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1 as core;
-use kube::config::Kubeconfig;
 use kube::{Api, Client};
 use serde_json::json;
 use skep_server::{ServerEntry, StoreOptions};
@@ -183,8 +182,7 @@ impl Node {
     /// version.
     pub(super) async fn client(&self) -> Result<(Client, String)> {
         let (dir, mut last) = (&self.identity.dir, anyhow!("no server is known"));
-        let learned = std::fs::read_to_string(dir.join("servers")).unwrap_or_default();
-        for server in self.identity.servers.iter().map(String::as_str).chain(learned.lines()) {
+        for server in self.identity.load_servers() {
             let pair = dir.join("client.pem");
             let kubeconfig = serde_json::from_value(json!({
                 "clusters": [{"name": "a", "cluster": {"server": server, "certificate-authority": dir.join("ca.crt")}}],
@@ -223,7 +221,7 @@ pub(super) fn readiness(node: &core::Node) -> Result<()> {
 }
 
 pub(super) async fn client(kubeconfig: &Path) -> Result<Client> {
-    crate::admin::client(Kubeconfig::read_from(kubeconfig)?).await
+    crate::admin::client(skep_kubeconfig::read(Some(kubeconfig))?).await
 }
 
 pub(super) async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {

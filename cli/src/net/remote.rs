@@ -8,8 +8,7 @@ use futures::future::join_all;
 use futures::{AsyncBufReadExt as _, StreamExt as _};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Api, ListParams};
-use kube::config::{KubeConfigOptions, Kubeconfig};
-use kube::{Client, Config, ResourceExt};
+use kube::{Client, ResourceExt};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use skep_observe::v1;
@@ -124,16 +123,10 @@ impl RemoteNode {
 
 /// Returns a client for the given kubeconfig, or for the one that kubectl uses.
 pub(super) async fn client(kubeconfig: Option<&Path>) -> Result<Client> {
-    let mut config = match kubeconfig {
-        Some(path) => {
-            let file = Kubeconfig::read_from(path).with_context(|| format!("read {}", path.display()))?;
-            Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?
-        }
-        None => Config::infer().await.context("find the cluster: set KUBECONFIG, or pass --kubeconfig")?,
-    };
+    let mut config = skep_kubeconfig::infer(kubeconfig, None)?;
     // There may be no flows for a long time.
     config.read_timeout = None;
     // A node that is down yields a 503, which the client would retry for minutes.
     config.default_retry = false;
-    Ok(Client::try_from(config)?)
+    Ok(skep_kubeconfig::client(config)?)
 }

@@ -5,8 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
-use kube::config::{KubeConfigOptions, Kubeconfig};
-use kube::{Client, Config};
+use kube::Config;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -48,7 +47,7 @@ pub(super) async fn run(args: &super::Args) -> Result<()> {
         healthz: Some(args.proxy.healthz_bind_address),
         teardown: !keep,
     };
-    let client = Client::try_from(config(args).await?).context("create an API client")?;
+    let client = skep_kubeconfig::client(config(args)?).context("create an API client")?;
     let stop = CancellationToken::new();
     let mut running = tokio::spawn(skep_noded::run_service_proxy(options, client, stop.clone()));
     tokio::select! {
@@ -61,18 +60,16 @@ pub(super) async fn run(args: &super::Args) -> Result<()> {
     running.await.context("the proxy panicked")?
 }
 
-async fn config(args: &super::Args) -> Result<Config> {
+fn config(args: &super::Args) -> Result<Config> {
     let mut config = match &args.proxy.kubeconfig {
-        Some(path) => {
-            let kubeconfig = Kubeconfig::read_from(path).with_context(|| format!("read {}", path.display()))?;
-            Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default())
-                .await
-                .with_context(|| format!("use {}", path.display()))?
-        }
+        Some(path) => skep_kubeconfig::infer(Some(path), None).with_context(|| format!("use {}", path.display()))?,
         None => Config::incluster().context("no in-cluster service account found: pass --kubeconfig")?,
     };
     if let Some(server) = args.servers.first() {
         config.cluster_url = server.parse().with_context(|| format!("--server {server}"))?;
+    }
+    if args.proxy.kubeconfig.is_none() {
+        skep_outbound::exempt(config.cluster_url.host().unwrap_or_default());
     }
     Ok(config)
 }

@@ -138,13 +138,15 @@ struct Pool {
 pub(crate) struct ExtensionClients {
     endpoints: Endpoints,
     identity: Option<Arc<dyn ResolvesClientCert>>,
+    /// A kubeconfig's `proxy-url`.
+    proxy: Option<skep_outbound::Proxy>,
     pools: Mutex<HashMap<Key, Pool>>,
 }
 
 impl ExtensionClients {
     /// `cache` has the Services and their endpoints. `identity` is the client certificate.
     pub(crate) fn new(cache: &Arc<Cache>, identity: Option<Arc<dyn ResolvesClientCert>>) -> Self {
-        Self { endpoints: Endpoints::new(cache), identity, pools: Mutex::default() }
+        Self { endpoints: Endpoints::new(cache), identity, proxy: None, pools: Mutex::default() }
     }
 
     /// Posts a JSON document to the server's path, and decodes the response. The timeout is passed
@@ -299,7 +301,7 @@ impl ExtensionClients {
             .pool_idle_timeout(IDLE_TIMEOUT)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .http2_keep_alive_timeout(KEEP_ALIVE)
-            .build(Connector::new(&key.0, &key.1, self.identity.clone(), http));
+            .build(Connector::new(&key.0, &key.1, self.identity.clone(), http, self.proxy.clone()));
         pools.insert(key, Pool { client: client.clone(), used: now });
         client
     }

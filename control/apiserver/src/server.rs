@@ -53,6 +53,7 @@ pub struct ApiServer {
     /// Sites served alongside the API.
     pub(crate) sites: Vec<Arc<dyn Site>>,
     pub(crate) revoked: Option<skep_https::Revoked>,
+    pub(crate) on_certificate: Option<Arc<dyn Fn(&skep_https::Credential) + Send + Sync>>,
 }
 
 /// The state that the handler chain uses.
@@ -163,6 +164,7 @@ impl ApiServer {
         let server = Self {
             sites: Vec::new(),
             revoked: None,
+            on_certificate: None,
             inner: Arc::new_cyclic(|shared| Inner {
                 nodes,
                 pods: Served::find(&registry, "", "v1", "pods"),

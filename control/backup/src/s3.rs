@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
+use http::Uri;
 use http::header::{CONTENT_LENGTH, HOST};
 use http_body::Frame;
 use http_body_util::combinators::BoxBody;
@@ -15,8 +16,7 @@ use http_body_util::{BodyExt, Empty, StreamBody};
 use hyper_util::rt::TokioIo;
 use rustls_pki_types::ServerName;
 use rusty_s3::{Credentials, S3Action, UrlStyle};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use skep_outbound::{Connector, Stream};
 use tokio_rustls::TlsConnector;
 use tokio_util::io::ReaderStream;
 use url::Url;
@@ -116,16 +116,11 @@ fn empty() -> Body {
     Empty::new().map_err(|never| match never {}).boxed()
 }
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
-
-async fn connect(url: &Url) -> io::Result<Box<dyn Stream>> {
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-    let port = url.port_or_known_default().unwrap_or(443);
-    let stream = TcpStream::connect((host.as_str(), port)).await?;
-    if url.scheme() != "https" {
-        return Ok(Box::new(stream));
+async fn connect(url: &Uri) -> io::Result<Box<dyn Stream>> {
+    let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+    let stream = Connector::default().connect(url).await?;
+    if url.scheme_str() != Some("https") {
+        return Ok(stream);
     }
     let tls = skep_https::client(&[], None).map_err(io::Error::other)?;
     let name = ServerName::try_from(host).map_err(io::Error::other)?;
@@ -134,14 +129,18 @@ async fn connect(url: &Url) -> io::Result<Box<dyn Stream>> {
 
 /// Sends a request and returns the response body.
 async fn send(method: &str, url: &Url, len: u64, body: Body) -> io::Result<Bytes> {
-    let stream = tokio::time::timeout(CONNECT_TIMEOUT, connect(url)).await??;
+    let absolute: Uri = url.as_str().parse().map_err(io::Error::other)?;
+    let stream = tokio::time::timeout(CONNECT_TIMEOUT, connect(&absolute)).await??;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
     let connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
     let target = &url[url::Position::BeforePath..url::Position::AfterQuery];
     let host = &url[url::Position::BeforeHost..url::Position::AfterPort];
     let request = http::Request::builder().method(method).uri(target).header(HOST, host).header(CONTENT_LENGTH, len);
-    let request = request.body(body).map_err(io::Error::other)?;
+    let mut request = request.body(body).map_err(io::Error::other)?;
+    if Connector::default().prepare(&absolute, request.headers_mut()) {
+        *request.uri_mut() = absolute;
+    }
     let exchange = async {
         let answer = sender.send_request(request).await.map_err(io::Error::other)?;
         let status = answer.status();

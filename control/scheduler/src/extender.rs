@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Client;
-use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::config::Kubeconfig;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use skep_informer::Informer;
@@ -211,13 +211,7 @@ async fn connect(config: &ExtenderConfig) -> anyhow::Result<Client> {
         "contexts": [{"name": "only", "context": {"cluster": "extender", "user": "scheduler"}}],
         "current-context": "only",
     }))?;
-    let mut client = kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
-    client.proxy_url = None;
-    if config.url_prefix.starts_with("http://") {
-        // Otherwise the client requires the host to have CA certificates.
-        client.root_cert = Some(Vec::new());
-    }
-    Ok(Client::try_from(client)?)
+    Ok(skep_kubeconfig::client(skep_kubeconfig::config(kubeconfig)?)?)
 }
 
 /// A field of an object. Go ignores the case of its name, and extenders rely on that.

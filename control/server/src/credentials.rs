@@ -1,6 +1,5 @@
 //! Client certificates of users, and their revocation (ADR 293).
 
-use std::collections::HashSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -14,17 +13,13 @@ use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use skep_codec::from_value;
 use skep_controllers::IssuedCertificate;
-use skep_https::{ISSUED_CERTIFICATES_PATH, REVOKED_SELECTOR, Revoked};
-use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
+use skep_https::Revoked;
 
 use crate::pki::{self, CertificateAuthority, Identity, Subject, write_private};
 use crate::storage::unless_present;
 
 /// The file with the UID that this server's admin certificates share.
 const ADMIN_UID_FILE: &str = "admin.uid";
-const LIST_TIMEOUT: Duration = Duration::from_secs(120);
 const ESTABLISH_TIMEOUT: Duration = Duration::from_secs(5);
 const SIGNING_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -43,27 +38,14 @@ pub(crate) async fn publish(client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// Watches revoked certificates until `stop`. Returns after the initial list.
-pub(crate) async fn follow_revoked(
-    client: Client,
-    tasks: &mut JoinSet<Result<()>>,
-    stop: CancellationToken,
-) -> Result<Revoked> {
-    let (sender, mut revoked) = watch::channel(None::<HashSet<String>>);
-    tasks.spawn(async move {
-        let source = (ISSUED_CERTIFICATES_PATH, REVOKED_SELECTOR);
-        let follow = || stop.run_until_cancelled(skep_informer::follow_names(client.clone(), source, &sender));
-        skep_supervisor::supervise("revoked-certificates", &stop, follow).await;
-        Ok(())
-    });
-    let listed = tokio::time::timeout(LIST_TIMEOUT, revoked.wait_for(Option::is_some)).await;
-    let is_listed = listed.is_ok_and(|listed| listed.is_ok());
-    is_listed.then_some(revoked).context("failed to list revoked certificates")
-}
-
 /// Issues and records a certificate for the administrator. It is a renewal of this server's earlier
 /// ones, unless those are revoked.
-pub(crate) async fn issue_admin(client: &Client, authority: &CertificateAuthority, dir: &Path) -> Result<Identity> {
+pub(crate) async fn issue_admin(
+    client: &Client,
+    authority: &CertificateAuthority,
+    dir: &Path,
+    revoked: &Revoked,
+) -> Result<Identity> {
     let (api, path) = (Api::<IssuedCertificate>::all(client.clone()), dir.join(ADMIN_UID_FILE));
     let issue = |uid: &str| {
         let identity = authority.issue_user(Subject { user: "kubernetes-admin", groups: &["system:masters"], uid })?;
@@ -72,8 +54,8 @@ pub(crate) async fn issue_admin(client: &Client, authority: &CertificateAuthorit
     };
     let uid = std::fs::read_to_string(&path).unwrap_or_default();
     let (mut identity, mut record) = issue(uid.trim())?;
-    let held = api.get_opt(&record.name_any()).await.context("read the record of the admin certificate")?;
-    if uid.trim().is_empty() || held.as_ref().is_some_and(|held| held.spec.revoked) {
+    let is_revoked = revoked.borrow().as_ref().is_some_and(|ids| ids.contains(&record.name_any()));
+    if uid.trim().is_empty() || is_revoked {
         let uid = uuid::Uuid::new_v4().to_string();
         write_private(&path, &format!("{uid}\n"))?;
         (identity, record) = issue(&uid)?;

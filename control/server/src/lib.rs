@@ -17,6 +17,7 @@ mod discovery;
 mod gateway;
 mod kubeconfig;
 mod leader_election;
+mod ledger;
 mod load_balancer;
 mod membership;
 mod pki;
@@ -53,6 +54,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use self::ledger::Ledger;
 use self::membership::Membership;
 use self::pki::{Ca, CertificateAuthority, Pki};
 use self::rotation::Rotation;
@@ -64,6 +66,7 @@ use self::workers::{Threads, Workers};
 pub use credentials::{request_user, revoke_certificate};
 pub use discovery::{ca_hash, ca_hashes};
 pub use kubeconfig::{kubeconfig, write_kubeconfig};
+pub use ledger::{LEDGER_FILE, count_saved_revocations};
 pub use membership::{ServerEntry, has_joined, join, list_servers, remove_server};
 pub use pki::{Identity, Phase, Version};
 pub use rotation::{RotationStatus, advance_rotation, cluster_trust, rotation_status};
@@ -137,6 +140,7 @@ pub struct ControlPlane {
     network: NetworkServer,
     pki: Arc<Pki>,
     trust: watch::Receiver<ClusterTrust>,
+    revoked: skep_https::Revoked,
     store: ClusterStore,
     tasks: JoinSet<Result<()>>,
     _threads: Threads,
@@ -164,6 +168,7 @@ impl ControlPlane {
     /// # Errors
     /// The state cannot be read or written. The error names the directory.
     pub async fn start(mut options: Options, sockets: Vec<TcpSocket>, stop: CancellationToken) -> Result<ControlPlane> {
+        exempt_from_proxy(&options);
         let scheduler = skep_scheduler::Options::read(options.scheduler_config.as_deref()).await?;
         let scheduler = (!options.without.scheduler).then_some(scheduler);
         let pki = Arc::new(Pki::open(options.state_dir.join("pki"))?);
@@ -207,8 +212,7 @@ impl ControlPlane {
         let membership = Membership { store: members, client, pki: Arc::clone(&pki), encryption_config, settings };
         let site = SkepSite { membership: is_shared.then(|| Arc::new(membership)), rotation: Arc::clone(&rotation) };
         api = api.with_site(Arc::new(site));
-        startup::retry(|| credentials::publish(&publisher)).await?;
-        let api = api.with_revoked(credentials::follow_revoked(publisher.clone(), &mut tasks, stop.clone()).await?);
+        let (api, revoked) = Ledger::start(api, &options.state_dir, &mut tasks, stop.clone()).await?;
         let listeners = sockets.into_iter().map(listen).collect::<Result<Vec<_>>>()?;
         let tls = serving_tls(&options, &clients, &listeners)?;
         serve(&api, listeners, components, &tls, &mut tasks, &stop);
@@ -238,7 +242,7 @@ impl ControlPlane {
         }
         // Controllers wait for the objects above.
         tasks.spawn(workers.run(stop).map(Ok));
-        Ok(ControlPlane { api, network, pki, trust, store, tasks, _threads: threads })
+        Ok(ControlPlane { api, network, pki, trust, revoked, store, tasks, _threads: threads })
     }
 
     /// A client in this process that acts as `user` in `groups`.
@@ -262,7 +266,7 @@ impl ControlPlane {
     pub async fn admin(&self) -> Result<Identity> {
         let client = self.api.client("system:apiserver", &["system:masters"]);
         let authority = self.pki.authority(Ca::Cluster)?;
-        startup::retry(|| credentials::issue_admin(&client, &authority, self.pki.dir())).await
+        startup::retry(|| credentials::issue_admin(&client, &authority, self.pki.dir(), &self.revoked)).await
     }
 
     /// Issues a certificate for an upstream component that runs in a process of its own, e.g.
@@ -323,6 +327,12 @@ impl ControlPlane {
             None => Ok(()),
         }
     }
+}
+
+fn exempt_from_proxy(options: &Options) {
+    let ranges = options.pod_ranges.iter().map(|range| range.parts().0).chain(options.service_cidrs.iter().copied());
+    ranges.for_each(|range| skep_outbound::exempt(&range.to_string()));
+    skep_outbound::exempt(&format!("{},.svc,.cluster.local", options.advertise.ip()));
 }
 
 /// Opens the metrics ports of the components that run here. An upstream binary that replaces one

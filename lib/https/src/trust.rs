@@ -28,7 +28,7 @@ pub struct BundleError;
 pub fn client(bundle: &[u8], identity: Option<Arc<dyn ResolvesClientCert>>) -> Result<ClientConfig, BundleError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let given: Vec<CertificateDer<'static>> = match bundle {
-        [] => rustls_native_certs::load_native_certs().certs,
+        [] => skep_outbound::system_cas(),
         bundle => CertificateDer::pem_slice_iter(bundle).flatten().collect(),
     };
     let mut roots = RootCertStore::empty();

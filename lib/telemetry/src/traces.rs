@@ -12,7 +12,7 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use opentelemetry::propagation::{Extractor, Injector, TextMapPropagator as _};
 use opentelemetry::trace::{TraceContextExt as _, TracerProvider as _};
-use opentelemetry_otlp::WithExportConfig as _;
+use opentelemetry_otlp::WithTonicConfig as _;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
@@ -28,6 +28,7 @@ use tracing_subscriber::registry::LookupSpan;
 /// The default collector endpoint.
 const ENDPOINT: &str = "localhost:4317";
 const MILLION: u32 = 1_000_000;
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for flushing the last spans on exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -110,11 +111,15 @@ where
         .map_err(|error| failed(error.into()))?;
     let endpoint = config.endpoint.as_deref().unwrap_or(ENDPOINT).trim_start_matches("dns:///");
     let endpoint = if endpoint.contains("//") { endpoint.to_owned() } else { format!("http://{endpoint}") };
+    if endpoint.starts_with("https:") {
+        return Err(invalid("endpoint: expected HOST:PORT; TLS is not supported".to_owned()));
+    }
+    let endpoint = tonic::transport::Endpoint::from_shared(endpoint).map_err(|error| failed(error.into()))?;
     let exporter = {
         let _tasks = tasks.enter();
         opentelemetry_otlp::SpanExporter::builder()
             .with_tonic()
-            .with_endpoint(endpoint)
+            .with_channel(skep_outbound::channel(&endpoint.connect_timeout(EXPORT_TIMEOUT).timeout(EXPORT_TIMEOUT)))
             .build()
             .map_err(|error| failed(error.into()))?
     };

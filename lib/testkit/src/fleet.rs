@@ -39,6 +39,8 @@ pub struct Fleet {
     keep: bool,
     /// The time from the start of the first process until the last node is Ready.
     pub ready_after: Duration,
+    /// Environment variables for the daemons that are started from now on.
+    pub environment: Vec<(&'static str, String)>,
 }
 
 /// Whether a multi-node cluster with this name, or leftovers of one, exist.
@@ -60,7 +62,7 @@ impl Fleet {
         let record = Record { name: name.to_owned(), options, processes: BTreeMap::new() };
         record.save()?;
         let artifacts = artifacts.clone();
-        let mut fleet = Fleet { record, artifacts, keep: false, ready_after: Duration::ZERO };
+        let mut fleet = Fleet { record, artifacts, keep: false, ready_after: Duration::ZERO, environment: Vec::new() };
         fleet.switch().create(&fleet.record)?;
         if let Some(size_mib) = fleet.record.options.disk_mib {
             for daemon in fleet.record.daemons() {
@@ -91,7 +93,13 @@ impl Fleet {
     /// No cluster has this name.
     pub fn open(name: &str, artifacts: &Artifacts) -> Result<Fleet> {
         let record = Record::load(name)?;
-        Ok(Fleet { record, artifacts: artifacts.clone(), keep: true, ready_after: Duration::ZERO })
+        Ok(Fleet {
+            record,
+            artifacts: artifacts.clone(),
+            keep: true,
+            ready_after: Duration::ZERO,
+            environment: Vec::new(),
+        })
     }
 
     /// Keeps the cluster running after this process ends.
@@ -490,7 +498,8 @@ impl Fleet {
         state_dir(&self.record.name).join(format!("{daemon}.log"))
     }
 
-    fn spawn(&mut self, key: &str, command: Command) -> Result<()> {
+    fn spawn(&mut self, key: &str, mut command: Command) -> Result<()> {
+        command.envs(self.environment.clone());
         let process = BackgroundProcess::spawn(command, &self.log_path(key))?;
         self.record.processes.insert(key.to_owned(), process);
         self.record.save()

@@ -46,6 +46,8 @@ pub struct Options {
     pub has_host_netns_dir: bool,
     /// The image of the pause container, which holds a pod's namespaces.
     pub sandbox_image: String,
+    /// Variables that override the inherited ones. A change restarts containerd.
+    pub environment: BTreeMap<String, String>,
     /// The snapshotter, normally `overlayfs`.
     pub snapshotter: String,
     /// RuntimeClass handlers besides `runc`, each with a runc-compatible binary.
@@ -65,6 +67,7 @@ impl Options {
             cni_conf_dir: state_dir.join("cni/net.d"),
             has_host_netns_dir: false,
             sandbox_image: sandbox_image.to_owned(),
+            environment: BTreeMap::new(),
             snapshotter: "overlayfs".to_owned(),
             handlers: BTreeMap::new(),
             mirrors: Vec::new(),

@@ -143,7 +143,7 @@ fn read(path: &Path) -> Result<String, Error> {
 /// Downloads the certificate that the server publishes. The server is not authenticated yet: the
 /// caller checks the hash.
 async fn fetch(server: &str) -> Result<String, Error> {
-    let client = client::unchecked(server).await?;
+    let client = client::unchecked(server)?;
     let api = Api::<ConfigMap>::namespaced(client, "kube-public");
     let verb = "fetch cluster-info";
     let map = api.get("cluster-info").await.map_err(|error| Error::api(server, verb, error))?;

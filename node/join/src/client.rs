@@ -9,11 +9,11 @@ use http::{HeaderValue, Request, Uri, header};
 use hyper_util::rt::TokioIo;
 use kube::client::retry::RetryPolicy;
 use kube::client::{Body, ConfigExt as _};
-use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::config::Kubeconfig;
 use kube::{Client, Config};
 use rustls_pki_types::ServerName;
 use serde_json::{Value, json};
-use tokio::net::TcpStream;
+use skep_outbound::{Protocol, proxy_for};
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 use tower::retry::Retry;
@@ -34,24 +34,24 @@ const WINDOW_BYTES: u32 = 1 << 20;
 
 /// A client that does not verify the server's certificate. The caller must authenticate the
 /// response.
-pub(crate) async fn unchecked(server: &str) -> Result<Client, Error> {
-    client(json!({"server": server, "insecure-skip-tls-verify": true}), json!({})).await
+pub(crate) fn unchecked(server: &str) -> Result<Client, Error> {
+    client(json!({"server": server, "insecure-skip-tls-verify": true}), json!({}))
 }
 
 /// A client that authenticates with a bootstrap token.
-pub(crate) async fn with_token(server: &str, ca_pem: &str, token: &str) -> Result<Client, Error> {
-    client(checked(server, ca_pem), json!({"token": token})).await
+pub(crate) fn with_token(server: &str, ca_pem: &str, token: &str) -> Result<Client, Error> {
+    client(checked(server, ca_pem), json!({"token": token}))
 }
 
 /// A client that authenticates with the node's certificate.
-pub(crate) async fn with_certificate(server: &str, ca_pem: &str, pair: &KeyPair) -> Result<Client, Error> {
-    client(checked(server, ca_pem), certificate_user(pair)).await
+pub(crate) fn with_certificate(server: &str, ca_pem: &str, pair: &KeyPair) -> Result<Client, Error> {
+    client(checked(server, ca_pem), certificate_user(pair))
 }
 
 /// One HTTP/2 connection for all requests of a node, which is opened on demand. kube's own client
 /// has only HTTP/1.1, and would cost the server a connection for each watch.
 pub(crate) async fn channel(server: &str, ca_pem: &str, pair: &KeyPair) -> Result<Channel, Error> {
-    let config = config(checked(server, ca_pem), certificate_user(pair)).await?;
+    let config = config(checked(server, ca_pem), certificate_user(pair))?;
     let mut tls = config.rustls_client_config().map_err(|error| malformed(&error))?;
     tls.alpn_protocols = vec![b"h2".to_vec()];
     let (tls, url) = (TlsConnector::from(Arc::new(tls)), config.cluster_url);
@@ -61,10 +61,9 @@ pub(crate) async fn channel(server: &str, ca_pem: &str, pair: &KeyPair) -> Resul
     let host = host.trim_matches(['[', ']']).to_owned();
     let name = ServerName::try_from(host.clone()).map_err(|error| malformed(&error))?;
     let connector = tower::service_fn(move |_: Uri| {
-        let (address, name, tls) = ((host.clone(), port), name.clone(), tls.clone());
+        let (host, name, tls) = (host.clone(), name.clone(), tls.clone());
         async move {
-            let stream = TcpStream::connect(address).await?;
-            stream.set_nodelay(true)?;
+            let stream = skep_outbound::connect(proxy_for(Protocol::Https, &host, port).as_ref(), &host, port).await?;
             tls.connect(name, stream).await.map(TokioIo::new)
         }
     });
@@ -94,11 +93,11 @@ fn checked(server: &str, ca_pem: &str) -> Value {
     json!({"server": server, "certificate-authority-data": STANDARD.encode(ca_pem)})
 }
 
-async fn client(cluster: Value, user: Value) -> Result<Client, Error> {
-    Client::try_from(config(cluster, user).await?).map_err(|error| malformed(&error))
+fn client(cluster: Value, user: Value) -> Result<Client, Error> {
+    skep_kubeconfig::client(config(cluster, user)?).map_err(|error| malformed(&error))
 }
 
-async fn config(cluster: Value, user: Value) -> Result<Config, Error> {
+fn config(cluster: Value, user: Value) -> Result<Config, Error> {
     let config: Kubeconfig = skep_codec::from_value(json!({
         "clusters": [{"name": "cluster", "cluster": cluster}],
         "users": [{"name": "user", "user": user}],
@@ -106,8 +105,7 @@ async fn config(cluster: Value, user: Value) -> Result<Config, Error> {
         "current-context": "context",
     }))
     .map_err(|error| malformed(&error))?;
-    let config = Config::from_custom_kubeconfig(config, &KubeConfigOptions::default()).await;
-    let mut config = config.map_err(|error| malformed(&error))?;
+    let mut config = skep_kubeconfig::config(config).map_err(|error| malformed(&error))?;
     config.headers.push((header::USER_AGENT, HeaderValue::from_static(AGENT)));
     Ok(config)
 }

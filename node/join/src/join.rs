@@ -47,6 +47,8 @@ impl Identity {
     /// The server is unreachable or has another CA, the token is rejected, or the request is
     /// denied. Each error says what to do.
     pub async fn join(options: Options) -> Result<Self, Error> {
+        // Exempts them from the proxy before the first request.
+        options.load_servers();
         let ca_pem = ca::find(&options).await?;
         let path = client_path(&options);
         let held = KeyPair::load(&path)?;
@@ -101,7 +103,7 @@ pub async fn connect(options: &Options) -> Result<Client, Error> {
     let token = options.token.as_deref().ok_or(Error::NoToken)?;
     let ca_pem = ca_pem.as_str();
     retried(options, |server| async move {
-        let client = client::with_token(server, ca_pem, token).await?;
+        let client = client::with_token(server, ca_pem, token)?;
         let version = client.apiserver_version().await;
         version.map_err(|error| Error::api(server, "get the server's version", error))?;
         Ok(client)
@@ -121,7 +123,7 @@ pub(crate) fn serving_path(options: &Options) -> PathBuf {
 /// rotation of the CA that the node has missed.
 async fn is_refused(options: &Options, ca_pem: &str, pair: &KeyPair) -> bool {
     let ask = async {
-        let client = client::with_certificate(options.servers.first()?, ca_pem, pair).await.ok()?;
+        let client = client::with_certificate(options.servers.first()?, ca_pem, pair).ok()?;
         client.apiserver_version().await.err()
     };
     match tokio::time::timeout(CHECK_TIMEOUT, ask).await {
@@ -133,7 +135,7 @@ async fn is_refused(options: &Options, ca_pem: &str, pair: &KeyPair) -> bool {
 
 async fn bootstrap(options: &Options, server: &str, ca_pem: &str) -> Result<KeyPair, Error> {
     let token = options.token.as_deref().ok_or(Error::NoToken)?;
-    let client = client::with_token(server, ca_pem, token).await?;
+    let client = client::with_token(server, ca_pem, token)?;
     match obtain(&client, server, options, Purpose::Client).await {
         Err(Error::Api { source, .. }) if matches!(&*source, kube::Error::Api(status) if status.code == 401) => {
             let id = token.split('.').next().unwrap_or_default().to_owned();

@@ -87,6 +87,7 @@ pub async fn run(
         };
         options.validate()?;
     }
+    skep_outbound::exempt(&options.no_proxy());
     let mut node = Node::new(options.clone(), cgroups);
     // In a graceful shutdown, the other components must outlive the pods.
     let (parts, shutdown) = (CancellationToken::new(), CancellationToken::new());

@@ -244,12 +244,20 @@ impl Options {
         self.cgroup_driver.node_cgroup(&self.name)
     }
 
+    /// The cluster's names and addresses that the node knows, as a value for `NO_PROXY`.
+    pub(crate) fn no_proxy(&self) -> String {
+        let ranges = self.service_cidrs.iter().chain(&self.pod_cidrs).map(ToString::to_string);
+        let domains = [".svc".to_owned(), format!(".{}", self.cluster_domain)];
+        ranges.chain(self.node_ips.iter().map(ToString::to_string)).chain(domains).collect::<Vec<_>>().join(",")
+    }
+
     /// The options of the node's own containerd.
     pub(crate) fn containerd(&self) -> skep_cri::Options {
         let cni = self.cni();
         skep_cri::Options {
             handlers: self.runtime_handlers.clone(),
             mirrors: self.registry_mirrors.clone(),
+            environment: skep_outbound::variables_for_child(&self.no_proxy()),
             cni_bin_dir: cni.bin_dir,
             cni_conf_dir: cni.conf_dir,
             has_host_netns_dir: self.host_paths,

@@ -87,7 +87,7 @@ impl FlowExport {
                 None,
             )
         });
-        let otlp = self.otlp.map(|endpoint| Sink::Otlp(LogsServiceClient::new(endpoint.connect_lazy())));
+        let otlp = self.otlp.map(|endpoint| Sink::Otlp(LogsServiceClient::new(skep_outbound::channel(&endpoint))));
         let exports = file.into_iter().chain(otlp).map(|sink| sink.follow(&inspect, &self.filter));
         stop.run_until_cancelled(futures::future::join_all(exports)).await;
     }

@@ -12,11 +12,11 @@ const END_TO_END: [&str; 7] = [
      | test(dns::names_outlive) | test(faults::a_cluster_whose) | test(/^fleet::(nodes_outlive|a_services_port)/) \
      | test(ingress::proxies_outlive) | test(inspect::tables_are_read) | test(layer2::another_node)",
     // These replace or revoke its credentials.
-    "test(/^rotation::/) | test(security::a_revoked) | test(fleet::joining)",
+    "test(/^rotation::/) | test(/^security::a_(revoked|restore)/) | test(fleet::joining)",
     // These fill its disk, its memory or its CPUs.
     "test(/^faults::.*full_disk/) | test(/^(room|pods::containers)::/)",
     // These start it with other flags, or with another clock.
-    "test(/^(clock|clouds|conntrack)::/) | test(/^policy_preview::a_(node_)?policy/) | test(dns::every_pod)",
+    "test(/^(clock|clouds|conntrack|http_proxy)::/) | test(/^policy_preview::a_(node_)?policy/) | test(dns::every_pod)",
     // These need another network.
     "test(balancing::weights) | test(/^fleet::(pods_reach_each_other_through|a_cluster_of_ipv6)/)",
 ];

@@ -37,7 +37,13 @@ const NEEDS: [Need; 2] = [
 ];
 
 /// Requirements that only long tests have. `./x test --all` installs the packages.
-const LONG_NEEDS: [Need; 3] = [
+const LONG_NEEDS: [Need; 4] = [
+    Need {
+        what: "the package tinyproxy-bin",
+        tests: "package(skep-e2e) & test(/^http_proxy::/)",
+        is_met: || exist(&["/usr/bin/tinyproxy"]),
+        in_ci: false,
+    },
     Need {
         what: "the packages chromium and chromium-driver",
         tests: "package(skep-e2e) & test(/^dashboard::/)",

@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::{Method, Request, header};
-use kube::config::{KubeConfigOptions, Kubeconfig};
-use kube::{Client, Config};
+use kube::Client;
 use serde_json::Value;
 use skep_guard::stopping;
 use tokio::runtime::Runtime;
@@ -32,14 +31,9 @@ impl Api {
     /// Without a kubeconfig and a context, uses what kubectl would, or the pod's service account.
     pub(super) fn connect(kubeconfig: Option<&Path>, context: Option<String>, timeout: Duration) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let options = KubeConfigOptions { context, ..KubeConfigOptions::default() };
         let connect = async {
-            let config = match kubeconfig {
-                Some(path) => Config::from_custom_kubeconfig(Kubeconfig::read_from(path)?, &options).await?,
-                None if options.context.is_some() => Config::from_kubeconfig(&options).await?,
-                None => Config::infer().await?,
-            };
-            anyhow::Ok((config.cluster_url.to_string(), Client::try_from(config)?))
+            let config = skep_kubeconfig::infer(kubeconfig, context)?;
+            anyhow::Ok((config.cluster_url.to_string(), skep_kubeconfig::client(config)?))
         };
         let (server, client) = runtime.block_on(connect).context("read the kubeconfig")?;
         Ok(Self { client, runtime, server, timeout })

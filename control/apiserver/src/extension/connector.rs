@@ -14,7 +14,7 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::client::ResolvesClientCert;
 use rustls_pki_types::ServerName;
-use tokio::net::TcpStream;
+use skep_outbound::{Protocol, Proxy};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -29,10 +29,20 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Connector {
     /// The TLS configuration, or the error from building it.
     tls: Result<(Arc<ClientConfig>, ServerName<'static>), String>,
+    /// A proxy that overrides the environment.
+    proxy: Option<Proxy>,
+    /// Whether the name is a Service's. Its endpoints are exempt from the environment's proxy.
+    is_service: bool,
 }
 
 impl Connector {
-    pub(super) fn new(name: &str, trust: &Trust, identity: Option<Arc<dyn ResolvesClientCert>>, http: Http) -> Self {
+    pub(super) fn new(
+        name: &str,
+        trust: &Trust,
+        identity: Option<Arc<dyn ResolvesClientCert>>,
+        http: Http,
+        proxy: Option<Proxy>,
+    ) -> Self {
         let config = match trust {
             Trust::Bundle(bundle) => skep_https::client(bundle, identity).map_err(|error| error.to_string()),
             Trust::Any => {
@@ -50,17 +60,23 @@ impl Connector {
             let name = ServerName::try_from(name.to_owned()).map_err(|_| format!("invalid server name {name:?}"))?;
             Ok((Arc::new(config), name))
         });
-        Self { tls }
+        Self { tls, proxy, is_service: name.ends_with(".svc") }
     }
 }
 
-async fn connect(tls: (Arc<ClientConfig>, ServerName<'static>), to: &Uri) -> Result<Stream, DialError> {
-    let host = to.host().unwrap_or_default();
-    let authority = format!("{host}:{}", to.port_u16().unwrap_or(443));
-    let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(&authority)).await;
-    let stream = connected.map_err(|_| DialError::Timeout(authority.clone()))?;
-    let stream = stream.map_err(|error| DialError::Connect(authority, error))?;
-    skep_streaming::prepare(&stream);
+async fn connect(
+    tls: (Arc<ClientConfig>, ServerName<'static>),
+    (host, port): (&str, u16),
+    proxy: Option<Proxy>,
+) -> Result<Stream, DialError> {
+    let authority = format!("{host}:{port}");
+    let connected = tokio::time::timeout(CONNECT_TIMEOUT, skep_outbound::connect(proxy.as_ref(), host, port)).await;
+    let stream = connected
+        .map_err(|_| DialError::Timeout(proxy.as_ref().map_or_else(|| authority.clone(), Proxy::to_string)))?;
+    let stream = stream.map_err(|error| match proxy {
+        Some(_) => DialError::Other(error.to_string()),
+        None => DialError::Connect(authority, error),
+    })?;
     let (config, name) = tls;
     let handshake = TlsConnector::from(config).connect(name, stream);
     let stream = tokio::time::timeout(CONNECT_TIMEOUT, handshake).await;
@@ -78,13 +94,17 @@ impl tower::Service<Uri> for Connector {
     }
 
     fn call(&mut self, to: Uri) -> Self::Future {
-        let tls = self.tls.clone().map_err(DialError::Other);
-        Box::pin(async move { connect(tls?, &to).await })
+        let Self { tls, proxy, is_service } = self.clone();
+        Box::pin(async move {
+            let (host, port) = (to.host().unwrap_or_default(), to.port_u16().unwrap_or(443));
+            let proxy = proxy.or_else(|| skep_outbound::proxy_for(Protocol::Https, host, port).filter(|_| !is_service));
+            connect(tls.map_err(DialError::Other)?, (host, port), proxy).await
+        })
     }
 }
 
 /// A TLS connection.
-pub(super) struct Stream(TokioIo<TlsStream<TcpStream>>);
+pub(super) struct Stream(TokioIo<TlsStream<Box<dyn skep_outbound::Stream>>>);
 
 impl Connection for Stream {
     fn connected(&self) -> Connected {

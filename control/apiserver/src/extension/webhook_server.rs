@@ -50,6 +50,7 @@ struct NamedCluster {
 #[serde(rename_all = "kebab-case")]
 struct Cluster {
     server: String,
+    proxy_url: Option<String>,
     certificate_authority: Option<String>,
     certificate_authority_data: Option<String>,
     #[serde(default)]
@@ -116,7 +117,9 @@ impl WebhookServer {
         let user = config.users.iter().find(|named| named.name == context.user).map(|named| &named.user);
         let identity = user.map(|user| identity(dir, user)).transpose()?.flatten();
         let server = ExtensionServer { address: Address::Url(cluster.server.clone()), trust };
-        Ok(Self { clients: ExtensionClients::new(cache, identity), server })
+        let proxy = cluster.proxy_url.as_deref().filter(|url| !url.is_empty()).map(str::parse).transpose();
+        let proxy = proxy.map_err(|error| format!("proxy-url: {error}"))?;
+        Ok(Self { clients: ExtensionClients { proxy, ..ExtensionClients::new(cache, identity) }, server })
     }
 
     /// Posts a document and decodes the response.

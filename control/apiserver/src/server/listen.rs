@@ -31,6 +31,14 @@ impl ApiServer {
         self
     }
 
+    /// The same server, which calls `notice` with the verified client certificate of each
+    /// connection. `notice` must not block.
+    #[must_use]
+    pub fn on_certificate(mut self, notice: impl Fn(&Credential) + Send + Sync + 'static) -> Self {
+        self.on_certificate = Some(Arc::new(notice));
+        self
+    }
+
     /// Serves a listener until `stop`. Requests in progress may finish, and watches end. Can be
     /// called for several listeners. Client certificates that `tls` verified authenticate the user.
     ///
@@ -75,7 +83,11 @@ impl ApiServer {
         let service = move |certificate: Option<&CertificateDer<'_>>| {
             // As upstream, a certificate without a common name authenticates nobody.
             let user = certificate.and_then(UserInfo::from_certificate).unwrap_or_else(UserInfo::anonymous);
-            let (user, not_after_s) = (Arc::new(user), certificate.and_then(Credential::of).map(|it| it.not_after_s));
+            let credential = certificate.and_then(Credential::of);
+            if let (Some(notice), Some(credential)) = (&server.on_certificate, &credential) {
+                notice(credential);
+            }
+            let (user, not_after_s) = (Arc::new(user), credential.map(|it| it.not_after_s));
             let (server, watches) = (server.clone(), watches.clone());
             service_fn(move |request: Request<Incoming>| {
                 let (server, user, stop) = (server.clone(), user.clone(), watches.clone());

@@ -77,7 +77,8 @@ impl Plugin {
             match &self.0 {
                 Transport::Executable(path) => run(Command::new(path).arg(method), request).await,
                 Transport::Grpc(endpoint, channel) => {
-                    let mut client = tonic::client::Grpc::new(channel.get_or_init(|| endpoint.connect_lazy()).clone());
+                    let mut client =
+                        tonic::client::Grpc::new(channel.get_or_init(|| skep_outbound::channel(endpoint)).clone());
                     client.ready().await.map_err(|error| error.to_string())?;
                     let path = PathAndQuery::try_from(format!("/skep.cloud.v1.Cloud/{method}"));
                     let (request, codec) = (tonic::Request::new(request), tonic_prost::ProstCodec::default());

@@ -1,12 +1,18 @@
 //! The custom resource.
 
+use std::time::Duration;
+
 use jiff::Timestamp;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::core::ClusterResourceScope;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use skep_clock::TimestampExt as _;
 use skep_https::Credential;
+
+/// How long a record outlives its certificate, to allow for clock skew.
+const KEPT: Duration = Duration::from_hours(24);
 
 /// A client certificate and its renewals. The name is their [`Credential::id`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -43,6 +49,28 @@ pub struct IssuedCertificateSpec {
     pub revoked: bool,
 }
 
+/// Omits the fingerprint, which would let a certificate from a stolen CA key survive a rotation.
+impl From<&Credential> for IssuedCertificateSpec {
+    fn from(credential: &Credential) -> Self {
+        Self {
+            user: credential.subject.user.clone(),
+            groups: credential.subject.groups.clone(),
+            not_after: Time(Timestamp::from_second(credential.not_after_s).unwrap_or(Timestamp::MAX)),
+            fingerprints: Vec::new(),
+            node_uid: None,
+            revoked: false,
+        }
+    }
+}
+
+impl IssuedCertificateSpec {
+    /// When the record is deleted.
+    #[must_use]
+    pub fn kept_until(&self) -> Timestamp {
+        self.not_after.0.plus(KEPT)
+    }
+}
+
 impl k8s_openapi::Resource for IssuedCertificate {
     const API_VERSION: &str = "skep.io/v1alpha1";
     const GROUP: &str = "skep.io";
@@ -68,21 +96,20 @@ impl IssuedCertificate {
     /// The record for the first certificate in a PEM bundle. `None` if it identifies no user.
     #[must_use]
     pub fn of_pem(pem: &[u8]) -> Option<Self> {
-        let Credential { id, subject, not_after_s, fingerprint, .. } = Credential::of_pem(pem)?;
-        let not_after = Time(Timestamp::from_second(not_after_s).unwrap_or(Timestamp::MAX));
-        Some(Self {
+        let credential = Credential::of_pem(pem)?;
+        let spec = IssuedCertificateSpec::from(&credential);
+        Some(Self::new(credential.id, IssuedCertificateSpec { fingerprints: vec![credential.fingerprint], ..spec }))
+    }
+
+    /// A record that is not stored yet.
+    #[must_use]
+    pub fn new(id: String, spec: IssuedCertificateSpec) -> Self {
+        Self {
             api_version: <Self as k8s_openapi::Resource>::API_VERSION.to_owned(),
             kind: <Self as k8s_openapi::Resource>::KIND.to_owned(),
             metadata: ObjectMeta { name: Some(id), ..ObjectMeta::default() },
-            spec: IssuedCertificateSpec {
-                user: subject.user,
-                groups: subject.groups,
-                not_after,
-                fingerprints: vec![fingerprint],
-                node_uid: None,
-                revoked: false,
-            },
-        })
+            spec,
+        }
     }
 
     /// The CustomResourceDefinition.

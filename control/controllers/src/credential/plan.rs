@@ -1,17 +1,12 @@
 //! Decides which records are written.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
-use skep_clock::TimestampExt as _;
 
 use super::api::IssuedCertificate;
 use crate::csr::{CLIENT, NODE_CLIENT, NODE_PREFIX};
-
-/// How long a record outlives its certificate, to allow for clock skew.
-const KEPT: Duration = Duration::from_hours(24);
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Write {
@@ -31,7 +26,7 @@ pub(super) fn node_name(record: &IssuedCertificate) -> Option<&str> {
 }
 
 pub(super) fn time_left(record: &IssuedCertificate, now: Timestamp) -> SignedDuration {
-    record.spec.not_after.0.plus(KEPT).duration_since(now)
+    record.spec.kept_until().duration_since(now)
 }
 
 /// How a certificate was requested.

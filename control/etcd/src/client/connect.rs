@@ -13,9 +13,9 @@ use rustls::crypto::ring::default_provider;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use skep_outbound::{Protocol, Stream, proxy_for};
 use thiserror::Error;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 use url::Url;
@@ -148,21 +148,16 @@ pub fn connect(endpoint: &str, credentials: &Credentials) -> Result<Channel, End
     let name = ServerName::try_from(host.clone()).map_err(|_| malformed())?;
     let credentials = Arc::new(credentials.clone());
     let connector = tower::service_fn(move |_: Uri| {
-        let (address, name, credentials) = ((host.clone(), port), name.clone(), Arc::clone(&credentials));
+        let (host, name, credentials) = (host.clone(), name.clone(), Arc::clone(&credentials));
         async move {
-            let stream = TcpStream::connect(address).await?;
-            stream.set_nodelay(true)?;
+            let stream = skep_outbound::connect(proxy_for(Protocol::Https, &host, port).as_ref(), &host, port).await?;
             let stream: Box<dyn Stream> =
-                if tls { Box::new(credentials.connector()?.connect(name, stream).await?) } else { Box::new(stream) };
+                if tls { Box::new(credentials.connector()?.connect(name, stream).await?) } else { stream };
             Ok::<_, io::Error>(TokioIo::new(stream))
         }
     });
     Ok(timed(uri).connect_with_connector_lazy(connector))
 }
-
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 impl Credentials {
     fn connector(&self) -> io::Result<TlsConnector> {

@@ -30,6 +30,8 @@ const TTRPC_SUFFIX: &str = ".ttrpc";
 const BUNDLES: &str = "state/io.containerd.runtime.v2.task/k8s.io";
 /// The start of the paths of network namespaces outside the state directory.
 const HOST_NETNS_PREFIX: &str = "/var/run/netns/cni-";
+/// The variables that containerd was started with. They may contain a proxy's password.
+const ENVIRONMENT_FILE: &str = "environment";
 /// Directories searched for binaries in addition to PATH.
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -82,10 +84,17 @@ impl Launch {
 
     pub(super) fn config_is_current(&self) -> bool {
         fs::read_to_string(self.dir.join("config.toml")).is_ok_and(|held| held == self.settings)
+            && fs::read_to_string(self.dir.join(ENVIRONMENT_FILE)).unwrap_or_default() == self.environment()
     }
 
     pub(super) fn write_config(&self) -> Result<(), ContainerdError> {
+        let path = self.dir.join(ENVIRONMENT_FILE);
+        skep_durable::write(&path, self.environment().as_bytes(), 0o600).map_err(|source| file(&path, source))?;
         replace(&self.dir.join("config.toml"), self.settings.as_bytes())
+    }
+
+    fn environment(&self) -> String {
+        self.options.environment.iter().flat_map(|(name, value)| [name, "=", value, "\n"]).collect()
     }
 
     /// Starts containerd in its own session and in the node's cgroup, and records its process.
@@ -100,6 +109,7 @@ impl Launch {
         command
             .arg("--config")
             .arg(self.dir.join("config.toml"))
+            .envs(&self.options.environment)
             .env("PATH", &self.path)
             .env_remove("NOTIFY_SOCKET")
             .current_dir("/")

@@ -24,6 +24,7 @@ mod drain;
 mod faults;
 mod fleet;
 mod guestbook;
+mod http_proxy;
 mod ingress;
 mod inspect;
 mod jobs;

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context as _, Result};
 use skep_e2e::{TestCluster, TestFleet, WITHIN};
 use skep_testkit::cluster::{read, state_dir};
-use skep_testkit::fleet::Options;
+use skep_testkit::fleet::{Options, SERVER};
 use skep_testkit::shared::SINGLE;
 use skep_testkit::wait_until;
 
@@ -116,6 +116,65 @@ fn a_revoked_certificate_is_refused_by_servers_and_nodes_also_on_open_connection
     wait_until("the node's refusal", WITHIN, || Ok(is_unauthorized(&mut run(&test, "john", &[&as_node]))))?;
     assert_eq!(test.fleet.kubectl(&["get", "nodes", "-o", "name"])?, "", "it did not register again");
     Ok(())
+}
+
+#[test]
+fn a_restore_keeps_later_revocations_and_later_nodes_can_be_revoked() -> Result<()> {
+    const REVOKED: &[&str] = &["issuedcertificates", "--field-selector=spec.revoked=true"];
+    let mut test = TestFleet::start("e2e-restore", Options { nodes: 1, ..Options::default() })?;
+    let (node, dir, state) = ("e2e-restore-1", tempfile::tempdir()?, state_dir("e2e-restore").join(SERVER));
+    let (file, ledger) =
+        (|name: &str| dir.path().join(name).display().to_string(), state.join("pki/certificates.json"));
+    let snapshot = |test: &TestFleet, verb| {
+        read(test.fleet.skep_command(&["store", "snapshot", verb, &file("snapshot"), "--state-dir"]).arg(&state))
+    };
+    let create = |test: &TestFleet, user| test.fleet.skep(&["kubeconfig", "create", user, "--file", &file(user)]);
+    let is_refused = |test: &TestFleet, user: &str, more: &[&str]| {
+        let mut kubectl = test.fleet.on_node(node, &skep_e2e::kubectl()?.to_string_lossy())?;
+        anyhow::Ok(is_unauthorized(kubectl.args(["--kubeconfig", &file(user), "get", "--raw", "/api"]).args(more)))
+    };
+    create(&test, "early")?;
+    test.fleet.kill_node(node)?;
+    test.fleet.kubectl(&["delete", "node", node])?;
+    test.wait_for(REVOKED, |rows| rows.contains(node))?;
+    snapshot(&test, "save")?;
+
+    create(&test, "late")?;
+    test.wait_for(&["issuedcertificates"], |rows| rows.contains("late"))?;
+    for user in ["early", "late"] {
+        test.fleet.skep(&["certificate", "revoke", "--user", user])?;
+    }
+    create(&test, "idle")?;
+    wait_until("the records to be saved", WITHIN, || Ok(fs::read_to_string(&ledger)?.contains("idle")))?;
+    let join = test.fleet.join_command(&[])?;
+    test.fleet.start_node(node, &join.iter().map(String::as_str).collect::<Vec<_>>())?;
+    test.fleet.wait_ready()?;
+
+    for has_ledger in [true, false] {
+        test.fleet.kill_server(SERVER)?;
+        fs::remove_dir_all(state.join("store"))?;
+        if !has_ledger {
+            fs::remove_file(&ledger)?;
+        }
+        let advice = snapshot(&test, "restore")?;
+        assert!(advice.contains(if has_ledger { "stay in force (3," } else { "are valid again" }), "{advice}");
+        test.fleet.start_server(SERVER)?;
+        if has_ledger {
+            test.wait_for(&["issuedcertificates"], |rows| rows.contains("idle"))?;
+            test.wait_for(REVOKED, |rows| rows.contains("early") && rows.contains("late"))?;
+        }
+        for (user, is_revoked) in [("early", has_ledger), ("late", has_ledger), ("idle", false)] {
+            assert_eq!(is_refused(&test, user, &[])?, is_revoked, "{user}");
+        }
+        test.fleet.wait_ready()?;
+        let uid = test.fleet.kubectl(&["get", "node", node, "-o", "jsonpath={.metadata.uid}"])?;
+        test.wait_for(&["issuedcertificates", "-o", "jsonpath={..nodeUID}"], |bound| bound.contains(&uid))?;
+    }
+    let pem = test.fleet.node_dir(node).join("identity/client.pem").display().to_string();
+    test.fleet.kubectl(&["delete", "node", node])?;
+    wait_until("the node's refusal", WITHIN, || {
+        is_refused(&test, "idle", &["--client-certificate", &pem, "--client-key", &pem])
+    })
 }
 
 fn server_of(kubeconfig: &str) -> Result<String> {

@@ -1,0 +1,29 @@
+//! The crate's error.
+
+use std::path::PathBuf;
+
+use kube::config::KubeconfigError;
+use tower::BoxError;
+
+/// Why a kubeconfig cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// None of the files exists.
+    #[error("no kubeconfig at {0:?}: set KUBECONFIG, or pass --kubeconfig")]
+    NotFound(PathBuf),
+    /// A file is unreadable or malformed.
+    #[error("read {}", .0.display())]
+    Read(PathBuf, #[source] BoxError),
+    /// The current context is missing or incomplete.
+    #[error(transparent)]
+    Context(#[from] KubeconfigError),
+    /// The cluster's proxy is invalid.
+    #[error("proxy-url")]
+    Proxy(#[from] skep_outbound::InvalidProxy),
+    /// The credential plugin cannot be started. Holds its command and its `installHint`.
+    #[error("start the credential plugin {0}")]
+    Plugin(String, #[source] std::io::Error),
+    /// The credentials or the CAs are invalid.
+    #[error(transparent)]
+    Client(#[from] kube::Error),
+}

@@ -1,0 +1,166 @@
+//! Finds, merges and resolves kubeconfigs (client-go's `clientcmd`).
+
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+use kube::Config;
+use kube::config::Kubeconfig;
+use serde_json::Value;
+use skep_outbound::InvalidProxy;
+use tower::BoxError;
+
+use crate::error::Error;
+
+/// Reads a file, or merges a colon-separated list of files, of which some may be missing. The first
+/// definition of a name wins. The default is `KUBECONFIG`, or else `~/.kube/config`.
+///
+/// # Errors
+/// No file exists, or one is unreadable or malformed.
+pub fn read(paths: Option<&Path>) -> Result<Kubeconfig, Error> {
+    let variable = || env::var_os("KUBECONFIG").filter(|list| !list.is_empty()).map(PathBuf::from);
+    let home = || env::home_dir().unwrap_or_default().join(".kube/config");
+    let list = paths.map(Path::to_owned).or_else(variable).unwrap_or_else(home);
+    let mut files = if list.exists() { vec![list.clone()] } else { env::split_paths(&list).collect() };
+    files.retain(|file| file.try_exists().unwrap_or(true));
+    if files.is_empty() {
+        return Err(Error::NotFound(list));
+    }
+    files.into_iter().try_fold(Kubeconfig::default(), |merged, file| {
+        Ok(merged.merge(read_file(&file).map_err(|source| Error::Read(file, source))?)?)
+    })
+}
+
+/// Removes the clusters and users that the current context does not name.
+#[must_use]
+pub fn current(mut kubeconfig: Kubeconfig) -> Kubeconfig {
+    kubeconfig.contexts.retain(|named| Some(&named.name) == kubeconfig.current_context.as_ref());
+    let context = kubeconfig.contexts.first().and_then(|named| named.context.clone()).unwrap_or_default();
+    kubeconfig.clusters.retain(|named| named.name == context.cluster);
+    kubeconfig.auth_infos.retain(|named| Some(&named.name) == context.user.as_ref());
+    kubeconfig
+}
+
+/// The settings of the current context. Their `proxy_url` is never from the environment.
+///
+/// # Errors
+/// The context or its cluster is missing or invalid.
+pub fn config(kubeconfig: Kubeconfig) -> Result<Config, Error> {
+    let (mut kubeconfig, mut proxy_url) = (current(kubeconfig), None);
+    if let Some(cluster) = kubeconfig.clusters.first_mut().and_then(|named| named.cluster.as_mut()) {
+        // The placeholder keeps kube from reading HTTPS_PROXY.
+        proxy_url = cluster.proxy_url.replace("unused".to_owned());
+        if let Some(server) = cluster.server.as_mut().filter(|server| !server.contains("://")) {
+            let has_ca = cluster.certificate_authority.is_some() || cluster.certificate_authority_data.is_some();
+            let has_tls = has_ca || cluster.insecure_skip_tls_verify == Some(true);
+            let has_user = !kubeconfig.auth_infos.is_empty();
+            server.insert_str(0, if has_tls || has_user { "https://" } else { "http://" });
+        }
+    }
+    let mut config = Config::try_from(kubeconfig)?;
+    config.proxy_url = proxy_url.as_deref().map(str::parse).transpose().map_err(|_| InvalidProxy)?;
+    let user = &mut config.auth_info;
+    if let Some(cluster) = user.exec.as_mut().and_then(|exec| exec.cluster.as_mut()) {
+        cluster.proxy_url = proxy_url;
+    }
+    if let Some(token) = user.token_file.as_ref().and_then(|file| fs::read_to_string(file).ok()) {
+        // The file takes precedence. kube reloads it, but fails if it ends with a newline.
+        user.token = (token.trim() != token).then(|| token.trim().into());
+    }
+    Ok(config)
+}
+
+/// As [`read`] and [`config`]. Without `paths` and without a default file, it uses the pod's service
+/// account.
+///
+/// # Errors
+/// As for [`read`] and [`config`].
+pub fn infer(paths: Option<&Path>, context: Option<String>) -> Result<Config, Error> {
+    match read(paths) {
+        Ok(read) => config(Kubeconfig { current_context: context.or(read.current_context), ..read }),
+        Err(error @ Error::NotFound(_)) if paths.is_none() && context.is_none() => {
+            let config = Config::incluster().map_err(|_| error)?;
+            skep_outbound::exempt(config.cluster_url.host().unwrap_or_default());
+            Ok(config)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Unlike kube, Go treats an empty string as unset, and skips line breaks in base64.
+fn read_file(file: &Path) -> Result<Kubeconfig, BoxError> {
+    let file = std::path::absolute(file)?;
+    // kube resolves an empty path to this.
+    let dir = file.with_file_name("");
+    let normalize = |object: &mut Value| {
+        let Some(fields) = object.as_object_mut() else { return };
+        fields.retain(|key, value| {
+            let Value::String(text) = value else { return true };
+            if key.ends_with("-data") {
+                text.retain(|character| !character.is_ascii_whitespace());
+            }
+            key == "cluster" || !(text.is_empty() || Path::new(text) == dir)
+        });
+    };
+    let mut value = serde_json::to_value(Kubeconfig::read_from(&file)?)?;
+    normalize(&mut value);
+    for (list, key) in [("clusters", "cluster"), ("users", "user"), ("contexts", "context")] {
+        let entries = value.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
+        entries.filter_map(|named| named.get_mut(key)).for_each(normalize);
+    }
+    Ok(serde_json::from_value(value)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncBufReadExt as _, BufReader};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    const CONTEXT: &str = "current-context: a\ncontexts: [{name: a, context: {cluster: a, user: a, namespace: ''}}]\n";
+
+    #[test]
+    fn files_are_merged_and_empty_fields_are_unset() {
+        let dir = tempfile::tempdir().unwrap();
+        let [first, missing, empty, last] = ["first", "missing", "empty", "last"].map(|name| dir.path().join(name));
+        let cluster = "{server: 'first:1', insecure-skip-tls-verify: true, certificate-authority: '', proxy-url: ''}";
+        fs::write(&first, format!("current-context: ''\nclusters: [{{name: a, cluster: {cluster}}}]")).unwrap();
+        fs::write(&empty, "").unwrap();
+        fs::write(&last, format!("{CONTEXT}clusters: [{{name: a, cluster: {{server: last}}}}]")).unwrap();
+        let list = PathBuf::from(env::join_paths([&first, &missing, &PathBuf::new(), &empty, &last]).unwrap());
+        let config = infer(Some(&list), None).unwrap();
+        assert_eq!(config.cluster_url, "https://first:1/");
+        assert_eq!((config.default_namespace.as_str(), config.proxy_url), ("default", None));
+        assert!(matches!(read(Some(&missing)), Err(Error::NotFound(_))));
+    }
+
+    #[tokio::test]
+    async fn requests_go_to_the_proxy_url_with_the_token_of_a_file_or_a_plugin() {
+        let (dir, proxy) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let [file, token, reply] = ["config", "token", "reply"].map(|name| dir.path().join(name));
+        fs::write(token, "secret\n").unwrap();
+        fs::write(&reply, r#"{"status": {"token": "secret"}}"#).unwrap();
+        let cluster =
+            format!("{{server: 'http://localhost:1', proxy-url: 'http://a:b@{}'}}", proxy.local_addr().unwrap());
+        let client = |user: &str| {
+            let text =
+                format!("{CONTEXT}clusters: [{{name: a, cluster: {cluster}}}]\nusers: [{{name: a, user: {user}}}]");
+            fs::write(&file, text).unwrap();
+            crate::client(infer(Some(&file), None).unwrap())
+        };
+        let plugin = format!("{{token: '', exec: {{command: sh, args: [-c, 'cat $0; echo >>$0.runs', {reply:?}]}}}}");
+        for user in ["{tokenFile: token}", &plugin] {
+            let (client, mut head) = (client(user).unwrap(), String::new());
+            let _ = tokio::join!(client.apiserver_version(), async {
+                let mut stream = BufReader::new(proxy.accept().await.unwrap().0);
+                while stream.read_line(&mut head).await.unwrap() > 2 {}
+            });
+            for part in ["GET http://localhost:1/version", "Bearer secret\r", "proxy-authorization: Basic YTpi"] {
+                assert!(head.contains(part), "{head}");
+            }
+        }
+        assert_eq!(fs::read(reply.with_extension("runs")).unwrap().len(), 1);
+        let missing = client("{exec: {command: ./missing, installHint: ask Jane}}").err().unwrap();
+        assert!(missing.to_string().contains("ask Jane"), "{missing}");
+    }
+}
