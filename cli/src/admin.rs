@@ -32,10 +32,10 @@ impl Admin {
 }
 
 /// Returns `kubeconfig`, else that of the cluster `name`. `None` selects the user's default, which
-/// never stands in for a cluster that was named.
-pub(crate) fn find(kubeconfig: Option<PathBuf>, name: &str) -> Option<PathBuf> {
+/// never stands in for a cluster that was named, or whose kubeconfig is only unreadable.
+fn find(kubeconfig: Option<PathBuf>, name: &str) -> Option<PathBuf> {
     let own = default_state_dir(name).join("admin.kubeconfig");
-    kubeconfig.or_else(|| (name != "skep" || std::fs::File::open(&own).is_ok()).then_some(own))
+    kubeconfig.or_else(|| (name != "skep" || own.try_exists().unwrap_or(true)).then_some(own))
 }
 
 /// Async because the client starts a task.

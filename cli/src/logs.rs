@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use kube::Client;
 use serde::Deserialize;
 
-use crate::settings::{self, duration};
+use crate::settings::{self, default_state_dir, duration};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -106,7 +106,9 @@ async fn print(args: &Args) -> Result<ExitCode> {
 
 /// Returns a client for `kubeconfig`, else for the cluster `name`, else for the user's default.
 pub(crate) async fn client(kubeconfig: Option<PathBuf>, name: &str) -> Result<Client> {
-    crate::admin::client(skep_kubeconfig::read(crate::admin::find(kubeconfig, name).as_deref())?).await
+    let own = default_state_dir(name).join("admin.kubeconfig");
+    let path = kubeconfig.or_else(|| Some(own).filter(|own| own.exists()));
+    crate::admin::client(skep_kubeconfig::read(path.as_deref())?).await
 }
 
 /// Builds the request path: the log of the pod `-`, which stands for all pods.

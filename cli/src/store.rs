@@ -49,9 +49,10 @@ const AFTER_RESTORE: &str = "\
 If another server has a newer version of that file, copy it here before you start this one.
 Otherwise, repeat any later revocations when the server runs:
   skep certificate list
-  skep certificate revoke --user NAME       or --file KUBECONFIG
-  kubectl delete node NAME
-  skep certificate rotate-ca                if you do not know which: invalidates all kubeconfigs
+  skep certificate revoke --user NAME       for a node, system:node:NAME
+A certificate that is newer than the snapshot and that file is not listed until it connects. Use one of:
+  skep certificate revoke --file KUBECONFIG
+  skep certificate rotate-ca                invalidates all kubeconfigs
 
 Tokens, service accounts and role bindings that were deleted after the snapshot are back. Delete them again:
   skep token list

@@ -109,6 +109,9 @@ pub(crate) async fn ca_bundle(client: &Client, kubeconfig: &Kubeconfig) -> Resul
     }
     let cluster = kubeconfig.clusters.first().and_then(|named| named.cluster.as_ref());
     let data = cluster.and_then(|cluster| cluster.certificate_authority_data.clone());
+    if let (None, Some(file)) = (&data, cluster.and_then(|cluster| cluster.certificate_authority.as_ref())) {
+        return std::fs::read_to_string(file).with_context(|| format!("read {file}"));
+    }
     let data = data.context("the kubeconfig has no CA certificate")?;
     String::from_utf8(STANDARD.decode(data)?).context("the CA certificate is not valid UTF-8")
 }

@@ -54,6 +54,9 @@ impl ProxyVariables {
                 "{name} must be one line without quotes; in a URL, use %27 and %22"
             );
             ensure!(!name.starts_with("SSL_") || value.starts_with('/'), "{name} must be an absolute path");
+            if name.to_ascii_uppercase().starts_with("HTTP") {
+                value.parse::<skep_outbound::Proxy>().context(*name)?;
+            }
             text += &format!("{name}='{value}'\n");
         }
         Ok(text)

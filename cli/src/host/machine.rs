@@ -182,7 +182,8 @@ impl Node {
     /// version.
     pub(super) async fn client(&self) -> Result<(Client, String)> {
         let (dir, mut last) = (&self.identity.dir, anyhow!("no server is known"));
-        for server in self.identity.load_servers() {
+        let learned = std::fs::read_to_string(dir.join("servers")).unwrap_or_default();
+        for server in self.identity.servers.iter().map(String::as_str).chain(learned.lines()) {
             let pair = dir.join("client.pem");
             let kubeconfig = serde_json::from_value(json!({
                 "clusters": [{"name": "a", "cluster": {"server": server, "certificate-authority": dir.join("ca.crt")}}],

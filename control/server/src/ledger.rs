@@ -79,7 +79,11 @@ impl Ledger {
         let mut revoked = this.revoked.subscribe();
         let is_listed = timeout(LIST_TIMEOUT, revoked.wait_for(Option::is_some)).await.is_ok();
         anyhow::ensure!(is_listed, "failed to list revoked certificates");
-        let _ = timeout(WRITE_BACK_TIMEOUT, this.state.subscribe().wait_for(|state| state.lost().is_empty())).await;
+        let mut state = this.state.subscribe();
+        if timeout(WRITE_BACK_TIMEOUT, state.wait_for(|state| state.lost().is_empty())).await.is_err() {
+            let count = state.borrow().lost().len();
+            tracing::warn!(count, "certificate records are not restored yet; nodes may accept revoked certificates");
+        }
         Ok((api.with_revoked(revoked.clone()).on_certificate(move |credential| this.notice(credential)), revoked))
     }
 

@@ -179,8 +179,10 @@ impl Rotation {
 /// Brings the keys on disk and in memory to the record's phase.
 fn apply(pki: &Pki, record: &Record) -> Result<()> {
     let (Version { id, phase }, before) = (record.version, pki.version());
+    // A restored record of an earlier rotation must not make its late nodes trusted again.
+    let is_outdated = before.is_some_and(|own| own.id > id);
     // First, so that no connection of a late node is closed in between.
-    pki.pin(record.late_nodes.values().flatten().cloned().collect())?;
+    pki.pin(record.late_nodes.values().flatten().filter(|_| !is_outdated).cloned().collect())?;
     if before.is_none_or(|own| own.id != id) {
         if phase != Phase::Trust && before.is_none_or(|own| own.id < id) {
             tracing::error!(

@@ -23,6 +23,11 @@ pub fn client(mut config: Config) -> Result<Client, Error> {
             let hint = exec.install_hint.as_ref().map(|hint| format!(" ({})", hint.trim())).unwrap_or_default();
             Error::Plugin(exec.command.clone().unwrap_or_default() + &hint, source)
         }
+        // kube's message has the plugin's arguments and environment, which may be secret.
+        (kube::Error::Auth(AuthError::AuthExecRun { out, .. }), Some(exec)) => {
+            let reason = format!("{} {}", out.status, String::from_utf8_lossy(&out.stderr));
+            Error::Plugin(exec.command.clone().unwrap_or_default(), std::io::Error::other(reason.trim()))
+        }
         (error, _) => error.into(),
     })?;
     if auth.is_some() {

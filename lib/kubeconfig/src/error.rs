@@ -20,8 +20,8 @@ pub enum Error {
     /// The cluster's proxy is invalid.
     #[error("proxy-url")]
     Proxy(#[from] skep_outbound::InvalidProxy),
-    /// The credential plugin cannot be started. Holds its command and its `installHint`.
-    #[error("start the credential plugin {0}")]
+    /// The credential plugin cannot be started, or has failed. Holds its command.
+    #[error("run the credential plugin {0}")]
     Plugin(String, #[source] std::io::Error),
     /// The credentials or the CAs are invalid.
     #[error(transparent)]

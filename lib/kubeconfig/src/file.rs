@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use kube::Config;
-use kube::config::Kubeconfig;
+use kube::config::{AuthInfo, Kubeconfig};
 use serde_json::Value;
 use skep_outbound::InvalidProxy;
 use tower::BoxError;
@@ -58,6 +58,10 @@ pub fn config(kubeconfig: Kubeconfig) -> Result<Config, Error> {
     }
     let mut config = Config::try_from(kubeconfig)?;
     config.proxy_url = proxy_url.as_deref().map(str::parse).transpose().map_err(|_| InvalidProxy)?;
+    // Credentials are only sent over TLS.
+    if config.cluster_url.scheme_str() == Some("http") {
+        config.auth_info = AuthInfo::default();
+    }
     let user = &mut config.auth_info;
     if let Some(cluster) = user.exec.as_mut().and_then(|exec| exec.cluster.as_mut()) {
         cluster.proxy_url = proxy_url;
@@ -141,12 +145,16 @@ mod tests {
         fs::write(token, "secret\n").unwrap();
         fs::write(&reply, r#"{"status": {"token": "secret"}}"#).unwrap();
         let cluster =
-            format!("{{server: 'http://localhost:1', proxy-url: 'http://a:b@{}'}}", proxy.local_addr().unwrap());
+            format!("{{server: 'https://localhost:1', proxy-url: 'http://a:b@{}'}}", proxy.local_addr().unwrap());
         let client = |user: &str| {
             let text =
                 format!("{CONTEXT}clusters: [{{name: a, cluster: {cluster}}}]\nusers: [{{name: a, user: {user}}}]");
+            fs::write(&file, text.replace("https:", "http:")).unwrap();
+            assert!(infer(Some(&file), None).unwrap().auth_info.token.is_none());
             fs::write(&file, text).unwrap();
-            crate::client(infer(Some(&file), None).unwrap())
+            let mut config = infer(Some(&file), None).unwrap();
+            config.cluster_url = "http://localhost:1".parse().unwrap();
+            crate::client(config)
         };
         let plugin = format!("{{token: '', exec: {{command: sh, args: [-c, 'cat $0; echo >>$0.runs', {reply:?}]}}}}");
         for user in ["{tokenFile: token}", &plugin] {
@@ -160,6 +168,8 @@ mod tests {
             }
         }
         assert_eq!(fs::read(reply.with_extension("runs")).unwrap().len(), 1);
+        let failed = client("{exec: {command: 'false', args: [secret]}}").err().unwrap();
+        assert!(!format!("{failed:?}").contains("secret"), "{failed:?}");
         let missing = client("{exec: {command: ./missing, installHint: ask Jane}}").err().unwrap();
         assert!(missing.to_string().contains("ask Jane"), "{missing}");
     }

@@ -26,6 +26,8 @@ use crate::keypair::KeyPair;
 const AGENT: &str = concat!("kubelet/skep-", env!("CARGO_PKG_VERSION"));
 /// The timeout of the TCP and TLS handshakes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout of a direct connection if there is a proxy to fall back on.
+const DIRECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval and the timeout of HTTP/2 pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// The HTTP/2 window of a stream. The connection's is much larger, so that a watch that is not read
@@ -63,7 +65,7 @@ pub(crate) async fn channel(server: &str, ca_pem: &str, pair: &KeyPair) -> Resul
     let connector = tower::service_fn(move |_: Uri| {
         let (host, name, tls) = (host.clone(), name.clone(), tls.clone());
         async move {
-            let stream = skep_outbound::connect(proxy_for(Protocol::Https, &host, port).as_ref(), &host, port).await?;
+            let stream = connect(&host, port).await?;
             tls.connect(name, stream).await.map(TokioIo::new)
         }
     });
@@ -71,6 +73,19 @@ pub(crate) async fn channel(server: &str, ca_pem: &str, pair: &KeyPair) -> Resul
     let endpoint = endpoint.http2_keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE);
     let endpoint = endpoint.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(32 * WINDOW_BYTES);
     Ok(endpoint.connect_with_connector_lazy(connector))
+}
+
+/// Servers advertise addresses that pods reach directly. So for an address, the proxy is only a
+/// fallback, and its outage does not disconnect the node.
+async fn connect(host: &str, port: u16) -> std::io::Result<Box<dyn skep_outbound::Stream>> {
+    let proxy = proxy_for(Protocol::Https, host, port);
+    if proxy.is_some()
+        && host.parse::<std::net::IpAddr>().is_ok()
+        && let Ok(Ok(stream)) = tokio::time::timeout(DIRECT_TIMEOUT, skep_outbound::connect(None, host, port)).await
+    {
+        return Ok(stream);
+    }
+    skep_outbound::connect(proxy.as_ref(), host, port).await
 }
 
 /// A client on a channel that retries after 429, 503 and 504, as kube's own does.

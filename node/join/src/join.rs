@@ -47,8 +47,6 @@ impl Identity {
     /// The server is unreachable or has another CA, the token is rejected, or the request is
     /// denied. Each error says what to do.
     pub async fn join(options: Options) -> Result<Self, Error> {
-        // Exempts them from the proxy before the first request.
-        options.load_servers();
         let ca_pem = ca::find(&options).await?;
         let path = client_path(&options);
         let held = KeyPair::load(&path)?;

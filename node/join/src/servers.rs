@@ -82,19 +82,11 @@ impl Connected {
     }
 }
 
-impl Options {
-    /// Returns the configured servers and the saved ones, and exempts the saved ones from the proxy.
-    pub fn load_servers(&self) -> Vec<String> {
-        let saved = fs::read_to_string(self.dir.join(FILE)).unwrap_or_default();
-        saved.lines().for_each(exempt_from_proxy);
-        merged(&self.servers, saved.lines())
-    }
-}
-
 impl ClusterClient {
     pub(crate) async fn new(options: &Options, ca_pem: &str, pair: KeyPair) -> Result<Self, Error> {
         let file = options.dir.join(FILE);
-        let known = options.load_servers();
+        let kept = fs::read_to_string(&file).unwrap_or_default();
+        let known = merged(&options.servers, kept.lines());
         let first = known.first().ok_or(Error::NoServer)?;
         let current = Connected::new(first, channel(first, ca_pem, &pair).await?, CancellationToken::new());
         let state = RwLock::new(State { ca_pem: ca_pem.to_owned(), pair, known, current });
@@ -233,10 +225,9 @@ impl ClusterClient {
         if learned.is_empty() {
             return;
         }
-        learned.iter().for_each(|server| exempt_from_proxy(server));
         let known = merged(&self.0.given, learned.iter().map(String::as_str));
         let mut state = self.write();
-        if state.known == known && self.0.file.exists() {
+        if state.known == known {
             return;
         }
         tracing::info!(servers = ?learned, "API server list updated");
@@ -246,11 +237,6 @@ impl ClusterClient {
             tracing::warn!(error = &error as &dyn std::error::Error, "failed to save the API server list");
         }
     }
-}
-
-/// Pods reach the servers' advertised addresses directly, so the node can too.
-fn exempt_from_proxy(server: &str) {
-    skep_outbound::exempt(server.trim_start_matches("https://"));
 }
 
 /// All servers without duplicates, the configured ones first.

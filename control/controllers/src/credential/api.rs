@@ -13,6 +13,8 @@ use skep_https::Credential;
 
 /// How long a record outlives its certificate, to allow for clock skew.
 const KEPT: Duration = Duration::from_hours(24);
+/// The same for a revoked record. After a restore, it may not know the last renewal.
+const KEPT_REVOKED: Duration = Duration::from_hours(24 * 366);
 
 /// A client certificate and its renewals. The name is their [`Credential::id`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -35,7 +37,7 @@ pub struct IssuedCertificateSpec {
     /// The organizations.
     #[serde(default)]
     pub groups: Vec<String>,
-    /// When the last renewal expires. The object is deleted a day later.
+    /// When the last renewal expires. The object is deleted a day later, or a year if it is revoked.
     pub not_after: Time,
     /// The [`Credential::fingerprint`]s of the last two renewals, the latest first. They identify a
     /// node that was offline during a CA rotation.
@@ -67,7 +69,7 @@ impl IssuedCertificateSpec {
     /// When the record is deleted.
     #[must_use]
     pub fn kept_until(&self) -> Timestamp {
-        self.not_after.0.plus(KEPT)
+        self.not_after.0.plus(if self.revoked { KEPT_REVOKED } else { KEPT })
     }
 }
 

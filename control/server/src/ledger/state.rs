@@ -125,19 +125,19 @@ mod tests {
 
     #[test]
     fn a_list_undoes_nothing_but_a_later_event_does() {
-        let lost = [("revoked", 9, true), ("renewed", 9, false), ("later", 9, false)];
-        let mut state = State::new(records(&[&lost[..], &[("expired", 1, true), ("same", 9, false)]].concat()));
+        let lost = [("revoked", 9, true), ("old", 1, true), ("renewed", 9, false), ("later", 9, false)];
+        let mut state = State::new(records(&[&lost[..], &[("expired", 1, false), ("same", 9, false)]].concat()));
         let restored = records(&[("revoked", 9, false), ("renewed", 8, false), ("same", 9, false)]);
         state.relist(restored, Timestamp::from_second(5 * DAY_S).unwrap());
         assert_eq!(Records::from_iter(state.lost()), records(&lost));
         // The controller may write before the record is repaired.
         for stored in [Some(record(9, false)), None, Some(record(9, true))] {
             state.change("revoked", stored);
-            assert_eq!(Vec::from_iter(state.revoked()), ["revoked"]);
+            assert!(state.revoked().contains("revoked"));
         }
-        assert_eq!(state.lost().len(), 2);
+        assert_eq!(state.lost().len(), 3);
         state.change("revoked", None);
-        assert!(state.revoked().is_empty());
+        assert_eq!(Vec::from_iter(state.revoked()), ["old"]);
     }
 
     #[test]

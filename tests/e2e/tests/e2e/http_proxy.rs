@@ -59,7 +59,7 @@ fn clients_follow_the_proxy_variables_except_within_the_cluster() -> Result<()> 
     wait_for(&format!("CONNECT {OUTSIDE}:1005"))?;
     wait_for(&format!("http://{OUTSIDE}:1006/bucket"))?;
 
-    // The node now knows that the server's address is the cluster's own.
+    // A node that has joined does not depend on the proxy.
     test.fleet.kill_node(NODE)?;
     test.fleet.environment[0].1 = format!("{OUTSIDE}:1");
     test.fleet.start_node(NODE, &[])?;
