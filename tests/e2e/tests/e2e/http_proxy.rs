@@ -111,7 +111,7 @@ fn check_commands(test: &TestFleet, dir: &Path, server: &str) -> Result<()> {
         ("", wrong, "a.test, 198.18.0.0/24", true),
         ("", wrong, server, true),
         ("", wrong, &server.replace("6443", "443"), false),
-        ("", "not a URL", "", true),
+        ("", "not%a%URL", "", true),
         (PROXY, wrong, "", true),
         (wrong, "", "*", false),
     ] {
