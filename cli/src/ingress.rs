@@ -99,9 +99,15 @@ fn check(ingress: &Ingress) -> Vec<Row> {
             rows.extend(invalid.or(resource).map(|why| row(field(), Verdict::Refused, why)));
         }
     }
+    for (number, host) in hosts.iter().enumerate().filter(|_| annotations.ssl_passthrough) {
+        let same = rules.iter().filter(|rule| rule.host.as_ref() == Some(host)).flat_map(|rule| &rule.http);
+        let paths = same.flat_map(|http| &http.paths).map(|it| (it.path.as_deref(), &it.backend));
+        let ignored = skep_ingress_annotations::passthrough_backend(host, paths, spec.default_backend.as_ref()).err();
+        rows.extend(ignored.map(|why| row(format!("spec.rules[{number}]"), Verdict::Ignored, why)));
+    }
     for (index, _) in spec.tls.iter().flatten().enumerate().filter(|(_, tls)| tls.secret_name.is_none()) {
-        let why = "needs secretName, as there is no default certificate".to_owned();
-        rows.push(row(format!("spec.tls[{index}]"), Verdict::Refused, why));
+        let detail = "gets the default certificate, which is self-signed unless the IngressClass names one".to_owned();
+        rows.push(row(format!("spec.tls[{index}]"), Verdict::Served, detail));
     }
     rows.extend(rows.is_empty().then(|| row(String::new(), Verdict::Served, String::new())));
     rows

@@ -62,7 +62,7 @@ fn merge(routes: Vec<Route>) -> Option<Route> {
         .flat_map(|rule| rule.matches.iter().map(Match::path_start).chain(rule.matches.is_empty().then(String::new)));
     let common = starts.reduce(|a, b| a.chars().zip(b.chars()).map_while(|(a, b)| (a == b).then_some(a)).collect())?;
     let hostnames: BTreeSet<String> = routes.iter().flat_map(|route| route.hostnames.clone()).collect();
-    // All routes of a part have the same listeners.
+    // All routes of a part have the same listeners, except those of `ssl-passthrough` at the end.
     let first = routes.into_iter().next()?;
     let rules = vec![Rule { matches: vec![Match::of_start(&common, !is_hostless(&first))], ..Rule::default() }];
     Some(Route { hostnames: hostnames.into_iter().collect(), rules, ..first })

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use http::header::COOKIE;
 use http::request::Parts;
@@ -32,6 +33,7 @@ pub struct Matched<T> {
     rewritten: Option<String>,
     /// The number of earlier requests of the rule.
     turn: u64,
+    /// `None` also for a plain target.
     backend: Option<usize>,
 }
 
@@ -70,15 +72,16 @@ impl<T> Matched<T> {
         });
         let has_canary_header = has_header.unwrap_or(Ok(false))?;
         // A default backend has no path to rewrite.
-        let rewrites = !entry.rule().is_exempt && !entry.rule().matches.is_empty();
-        let template = entry.compiled.part.policy.rewrite_target.as_ref().filter(|_| rewrites);
+        let policy = entry.compiled_rule().has_policy.then_some(&entry.compiled.part.policy);
+        let template = policy.and_then(|it| it.rewrite_target.as_ref()).filter(|_| !entry.rule().matches.is_empty());
         let rewritten = template.map(|it| entry.matcher().expand(&request.path, it, budget)).transpose()?;
         Ok(Self { canary: canary.cloned(), has_canary_header, rewritten, ..Self::new(entry.clone()) })
     }
 
     pub(crate) fn new(entry: Entry<T>) -> Self {
         let turn = entry.compiled_rule().requests.fetch_add(1, Ordering::Relaxed);
-        let weights = || entry.rule().backends.iter().map(|backend| u64::from(backend.weight));
+        let backends = entry.detailed_rule().map_or(&[][..], |rule| &rule.backends);
+        let weights = || backends.iter().map(|backend| u64::from(backend.weight));
         let (point, mut passed) = (point(turn, BACKEND_STEP, weights().sum()), 0);
         let backend = weights().position(|weight| {
             passed += weight;
@@ -97,9 +100,14 @@ impl<T> Matched<T> {
         self.entry.rule()
     }
 
-    /// The part's policy, unless the rule is exempt.
+    /// The rule's timeout.
+    pub fn timeout(&self) -> Option<Duration> {
+        self.entry.compiled_rule().timeout
+    }
+
+    /// The part's policy, unless it does nothing or the rule is exempt.
     pub fn policy(&self) -> Option<&Policy> {
-        (!self.rule().is_exempt).then_some(&self.entry.compiled.part.policy)
+        self.entry.compiled_rule().has_policy.then_some(&self.entry.compiled.part.policy)
     }
 
     /// The path that all requests of the match have, or begin with.
@@ -109,12 +117,13 @@ impl<T> Matched<T> {
 
     /// The request's destination. `None` if its backend is invalid, or if the rule has none.
     pub fn target(&self) -> Option<&Target> {
-        self.backend()?.target.as_ref()
+        self.entry.compiled_rule().plain_target.as_ref().or_else(|| self.backend()?.target.as_ref())
     }
 
     /// The destinations for copies of this request.
     pub fn mirrors(&self) -> impl Iterator<Item = &Target> {
-        let all = self.rule().mirrors.iter().chain(self.backend().into_iter().flat_map(|backend| &backend.mirrors));
+        let own = self.entry.detailed_rule().into_iter().flat_map(|rule| &rule.mirrors);
+        let all = own.chain(self.backend().into_iter().flat_map(|backend| &backend.mirrors));
         let chosen = all.filter(|it| point(self.turn, MIRROR_STEP, it.fraction.1.into()) < it.fraction.0.into());
         chosen.map(|mirror| &mirror.target)
     }
@@ -170,10 +179,11 @@ impl<T> Matched<T> {
     }
 
     fn backend(&self) -> Option<&Backend> {
-        self.rule().backends.get(self.backend?)
+        self.entry.detailed_rule()?.backends.get(self.backend?)
     }
 
     fn filters(&self) -> impl Iterator<Item = &Filter> {
-        self.rule().filters.iter().chain(self.backend().into_iter().flat_map(|backend| &backend.filters))
+        let own = self.entry.detailed_rule().into_iter().flat_map(|rule| &rule.filters);
+        own.chain(self.backend().into_iter().flat_map(|backend| &backend.filters))
     }
 }

@@ -336,6 +336,14 @@ impl Matcher {
         budget.spend(text.len() / BYTES_PER_STEP).map(|()| text)
     }
 
+    /// Whether its only condition is the prefix in [`Matcher::key`].
+    pub(crate) fn is_prefix_only(&self) -> bool {
+        matches!(self.path, Pattern::Prefix(_))
+            && self.method.is_none()
+            && self.headers.is_empty()
+            && self.query.is_empty()
+    }
+
     /// The length of the matched path prefix.
     pub(crate) fn prefix_len(&self) -> usize {
         if let Pattern::Prefix(prefix) = &self.path { prefix.len() } else { 0 }

@@ -112,6 +112,9 @@ pub struct Frontend {
     pub validations: Vec<ClientValidation>,
     /// The certificate that the proxy presents to backends. It has no hosts.
     pub client_certificate: Option<Certificate>,
+    /// Whether names without a certificate get a self-signed one. Otherwise the handshake fails.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_self_signed: bool,
 }
 
 /// The validation of client certificates.
@@ -168,7 +171,7 @@ pub enum Mode {
 }
 
 /// A certificate, and the clients that get it.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Certificate {
     /// The sockets where it is used, each with a hostname as in a [`Listener`].
     pub hosts: Vec<(Socket, String)>,
@@ -176,6 +179,14 @@ pub struct Certificate {
     pub chain: String,
     /// The private key, in PEM.
     pub key: String,
+}
+
+impl Certificate {
+    /// Whether it only says that its hosts use the default certificate of the Ingresses.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        self.chain.is_empty()
+    }
 }
 
 impl fmt::Debug for Certificate {

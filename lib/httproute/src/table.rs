@@ -3,17 +3,19 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use compact_str::CompactString;
 use http::StatusCode;
 use http::request::Parts;
 use rustls::server::ClientHello;
 use rustls::sign::CertifiedKey;
 use skep_regex::{Budget, Exhausted};
+use smallvec::SmallVec;
 
 use crate::certificate::suits;
 use crate::compiled::{Compiled, Entry};
 use crate::hostname::{candidates, key};
 use crate::matched::Matched;
-use crate::matcher::{BYTES_PER_STEP, PATH_BYTES_MAX, Request};
+use crate::matcher::{BYTES_PER_STEP, Matcher, PATH_BYTES_MAX, Request};
 use crate::part::{Listener, Mode, Socket};
 
 /// The steps for matching one request against the rules of Ingresses or routes. A regular
@@ -23,6 +25,10 @@ pub const MATCH_STEPS_MAX: usize = 1 << 20;
 /// The certificates for one hostname among which an ingress proxy chooses. Newer ones are not used.
 #[doc(alias = "limit")]
 const HOST_CERTIFICATES_MAX: usize = 256;
+
+/// Short keys and single values are inline, so that a lookup has few cache misses.
+type Lists<V> = HashMap<CompactString, List<V>>;
+type List<V> = SmallVec<[V; 1]>;
 
 /// Why a request has no rule.
 #[derive(Debug, PartialEq, Eq)]
@@ -39,7 +45,7 @@ pub struct Table<T> {
     parts: HashMap<String, Arc<Compiled<T>>>,
     servers: HashMap<Socket, Server<T>>,
     /// By hostname.
-    routes: HashMap<Listener, HashMap<String, Host<T>>>,
+    routes: HashMap<Listener, HashMap<CompactString, Host<T>>>,
 }
 
 /// A listener, and the part that opens it.
@@ -51,19 +57,20 @@ pub struct Open<T> {
 
 /// The configuration of one socket, by hostname. Each list is sorted, the winner first.
 struct Server<T> {
-    listeners: HashMap<String, Vec<Open<T>>>,
-    certificates: HashMap<String, Vec<(Arc<Compiled<T>>, Arc<CertifiedKey>)>>,
+    listeners: Lists<Open<T>>,
+    /// An entry without a key asks for the default certificate.
+    certificates: Lists<(Arc<Compiled<T>>, Option<Arc<CertifiedKey>>)>,
 }
 
 /// The rules of one hostname on one listener. Each list is sorted, the winner first.
 struct Host<T> {
     /// By [`Entry::key`].
-    indexed: HashMap<String, Vec<Entry<T>>>,
-    others: Vec<Entry<T>>,
+    indexed: Lists<Entry<T>>,
+    others: List<Entry<T>>,
     /// The entries of merged parts once more, by namespace.
-    merged: HashMap<String, Vec<Entry<T>>>,
+    merged: Lists<Entry<T>>,
     /// The namespaces of the entries, except canaries, and their number of lists.
-    owners: Vec<(String, usize)>,
+    owners: List<(CompactString, usize)>,
     canaries: usize,
     /// A listener has either Ingresses or routes.
     is_ingress: bool,
@@ -101,16 +108,16 @@ impl<T> Table<T> {
         let compiled = compiled.into();
         let part = &compiled.part;
         for (index, listener) in part.listeners.iter().enumerate() {
-            let all = self.server(&listener.socket).listeners.entry(key(&listener.hostname).to_owned()).or_default();
+            let all = self.server(&listener.socket).listeners.entry(key(&listener.hostname).into()).or_default();
             all.push(Open { compiled: Arc::clone(&compiled), index });
             all.sort_by_key(|open| (!open.listener().owner.is_empty(), open.compiled.part.rank.clone()));
         }
-        for (certificate, certified) in part.certificates.iter().zip(&compiled.keys) {
-            let Some(certified) = certified else { continue };
+        let certificates = part.certificates.iter().zip(&compiled.keys);
+        for (certificate, certified) in certificates.filter(|(it, key)| key.is_some() || it.is_default()) {
             for (socket, hostname) in &certificate.hosts {
-                let all = self.server(socket).certificates.entry(key(hostname).to_owned()).or_default();
+                let all = self.server(socket).certificates.entry(key(hostname).into()).or_default();
                 let at = all.partition_point(|(held, _)| held.part.rank <= part.rank);
-                all.insert(at, (Arc::clone(&compiled), Arc::clone(certified)));
+                all.insert(at, (Arc::clone(&compiled), certified.clone()));
             }
         }
         for ((listener, hostname, key), entries) in entries(&compiled) {
@@ -118,7 +125,7 @@ impl<T> Table<T> {
             let is_ingress = entries[0].is_ingress();
             let (indexed, others, merged, owners) = Default::default();
             let empty = || Host { indexed, others, merged, owners, canaries: 0, is_ingress };
-            hosts.entry(hostname.to_owned()).or_insert_with(empty).insert(key, entries);
+            hosts.entry(hostname.into()).or_insert_with(empty).insert(key, entries);
         }
         self.parts.insert(name.to_owned(), compiled);
     }
@@ -175,13 +182,23 @@ impl<T> Table<T> {
         candidates(host).find_map(|name| listeners.get(name))?.first()
     }
 
-    /// The certificate for a client.
+    /// The certificate for a client. The default one of the Ingresses has no namespace. No tenant
+    /// can replace it for all hosts, or for a host of another that asks for it.
     #[must_use]
     pub fn certificate(&self, socket: &Socket, hello: &ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let certificates = &self.servers.get(socket)?.certificates;
-        let keys = candidates(hello.server_name().unwrap_or_default()).find_map(|name| certificates.get(name))?;
-        let suited = keys.iter().take(HOST_CERTIFICATES_MAX).find(|(_, key)| keys.len() == 1 || suits(key, hello));
-        suited.or(keys.first()).map(|(_, key)| Arc::clone(key))
+        let mut asking = None;
+        for list in candidates(hello.server_name().unwrap_or_default()).filter_map(|name| certificates.get(name)) {
+            let first = list.first()?.0.part.namespace();
+            let only = if first.is_empty() { Some(first) } else { asking };
+            let usable = list.iter().filter(|(held, _)| only.is_none_or(|only| held.part.namespace() == only));
+            let mut keys = usable.filter_map(|(_, key)| key.as_ref()).take(HOST_CERTIFICATES_MAX);
+            if let Some(key) = keys.clone().find(|key| list.len() == 1 || suits(key, hello)).or_else(|| keys.next()) {
+                return Some(Arc::clone(key));
+            }
+            asking.get_or_insert(first);
+        }
+        None
     }
 
     /// Whether a namespace has a certificate for a host, or for its wildcard.
@@ -207,7 +224,12 @@ impl<T> Table<T> {
     ) -> Result<(&Open<T>, Matched<T>), Unrouted> {
         const NOT_FOUND: Unrouted = Unrouted::Status(StatusCode::NOT_FOUND);
         let open = self.listener(socket, host).ok_or(NOT_FOUND)?;
-        let is_other = |name| name != host && self.listener(socket, name).map(Open::listener) != Some(open.listener());
+        // A browser reuses a connection for all hosts of its certificate, until it gets 421.
+        let is_other = |name: &str| {
+            name != host
+                && (self.listener(socket, name).map(Open::listener) != Some(open.listener())
+                    || (!name.is_empty() && self.route_passthrough(open.listener(), host).is_some()))
+        };
         let Listener { tls, mode, .. } = open.listener();
         if *tls != server_name.is_some() || *mode != Mode::Http || server_name.is_some_and(is_other) {
             return Err(Unrouted::Status(StatusCode::MISDIRECTED_REQUEST));
@@ -215,7 +237,7 @@ impl<T> Table<T> {
         let hosts = self.routes.get(open.listener()).ok_or(NOT_FOUND)?;
         let (request, mut budget) = (Request::new(request), Budget::new(steps));
         // The Ingresses of the most specific host. Other namespaces get none of its requests.
-        let mut closest: &[(String, usize)] = &[];
+        let mut closest: &[(CompactString, usize)] = &[];
         let mut payer: Option<&str> = None;
         for (labels, hostname) in candidates(host).enumerate() {
             let Some(rules) = hosts.get(hostname) else { continue };
@@ -232,7 +254,8 @@ impl<T> Table<T> {
             let exhausted = |_: Exhausted| Unrouted::Exhausted(payer.to_owned());
             let found = rules.find(&request.path, &mut budget, |entry, budget| {
                 budget.spend(1)?;
-                Ok(may_serve(entry.compiled.part.namespace()) && entry.matcher().matches(&request, budget)?)
+                let is_permitted = rules.owners.len() == 1 || may_serve(entry.compiled.part.namespace());
+                Ok(is_permitted && (entry.is_prefix_only || entry.matcher().matches(&request, budget)?))
             });
             let Some(entry) = found.map_err(exhausted)? else { continue };
             let matched = Matched::of_request(entry, rules.canary(entry), &request, &mut budget);
@@ -249,6 +272,14 @@ impl<T> Table<T> {
         Some(Matched::new(entry.clone()))
     }
 
+    /// Finds the Ingress with `ssl-passthrough` for a connection to an HTTPS listener. No wildcard
+    /// applies, since the hosts below it may belong to other namespaces.
+    #[must_use]
+    pub fn route_passthrough(&self, https: &Listener, server_name: &str) -> Option<Matched<T>> {
+        let host = self.routes.get(&Listener { mode: Mode::Passthrough, ..https.clone() })?.get(server_name)?;
+        host.others.first().filter(|_| host.is_ingress).cloned().map(Matched::new)
+    }
+
     fn server(&mut self, socket: &Socket) -> &mut Server<T> {
         let empty = || Server { listeners: HashMap::new(), certificates: HashMap::new() };
         self.servers.entry(socket.clone()).or_insert_with(empty)
@@ -259,10 +290,10 @@ impl<T> Table<T> {
 /// so that a change goes through each list once.
 fn entries<T>(compiled: &Arc<Compiled<T>>) -> HashMap<(&Listener, &str, Option<String>), Vec<Entry<T>>> {
     let mut lists = HashMap::<_, Vec<_>>::new();
-    for (number, (route, rules)) in compiled.part.routes.iter().zip(&compiled.rules).enumerate() {
-        let places =
-            rules.iter().enumerate().flat_map(|(rule, it)| (0..it.matchers.len()).map(move |one| [number, rule, one]));
-        for entry in places.map(|place| Entry { compiled: Arc::clone(compiled), place }) {
+    for (number, rule) in compiled.rules.iter().enumerate() {
+        let route = &compiled.part.routes[rule.source[0]];
+        for (index, is_prefix_only) in rule.matchers.iter().map(Matcher::is_prefix_only).enumerate() {
+            let entry = Entry { compiled: Arc::clone(compiled), place: [number, index], is_prefix_only };
             for (listener, hostname) in
                 route.listeners.iter().flat_map(|on| route.hostnames.iter().map(move |name| (on, name)))
             {
@@ -273,9 +304,9 @@ fn entries<T>(compiled: &Arc<Compiled<T>>) -> HashMap<(&Listener, &str, Option<S
     lists
 }
 
-fn retain<V>(lists: &mut HashMap<String, Vec<V>>, key: &str, keeps: impl Fn(&V) -> bool) {
+fn retain<V>(lists: &mut Lists<V>, key: &str, keeps: impl Fn(&V) -> bool) {
     let Some(list) = lists.get_mut(key) else { return };
-    list.retain(keeps);
+    list.retain(|value| keeps(value));
     if list.is_empty() {
         lists.remove(key);
     }
@@ -306,15 +337,15 @@ impl<T> Host<T> {
         match self.owners.iter_mut().find(|(owner, _)| owner == namespace) {
             _ if entries[0].is_canary() => self.canaries += 1,
             Some((_, count)) => *count += 1,
-            None => self.owners.push((namespace.to_owned(), 1)),
+            None => self.owners.push((namespace.into(), 1)),
         }
         if entries[0].compiled.part.is_merged {
-            let merged = self.merged.entry(namespace.to_owned()).or_default();
-            merged.extend_from_slice(&entries);
+            let merged = self.merged.entry(namespace.into()).or_default();
+            merged.extend(entries.iter().map(|entry| Entry { is_prefix_only: false, ..entry.clone() }));
             merged.sort_by(|a, b| a.order().cmp(&b.order()));
         }
         let list = match key {
-            Some(key) => self.indexed.entry(key).or_default(),
+            Some(key) => self.indexed.entry(key.into()).or_default(),
             None => &mut self.others,
         };
         list.reserve_exact(entries.len());
@@ -327,7 +358,7 @@ impl<T> Host<T> {
         let (compiled, is_canary) = (&entries[0].compiled, entries[0].is_canary());
         self.canaries -= usize::from(is_canary);
         self.owners.retain_mut(|(owner, count)| {
-            *count -= usize::from(!is_canary && owner == compiled.part.namespace());
+            *count -= usize::from(!is_canary && *owner == compiled.part.namespace());
             *count > 0
         });
         let keeps = |held: &Entry<T>| !Arc::ptr_eq(&held.compiled, compiled);
@@ -336,7 +367,7 @@ impl<T> Host<T> {
         }
         match key {
             Some(key) => retain(&mut self.indexed, &key, keeps),
-            None => self.others.retain(keeps),
+            None => self.others.retain(|entry| keeps(entry)),
         }
         self.indexed.is_empty() && self.others.is_empty()
     }
@@ -357,7 +388,7 @@ impl<T> Host<T> {
         let mut indexed = None;
         for end in Some(path.len()).filter(|len| *len <= PATH_BYTES_MAX).into_iter().chain(slashes) {
             budget.spend(1 + end / BYTES_PER_STEP)?;
-            indexed = first(self.indexed.get(&path[..end]).map_or(&[], Vec::as_slice), budget)?;
+            indexed = first(self.indexed.get(&path[..end]).map_or(&[], List::as_slice), budget)?;
             if indexed.is_some() {
                 break;
             }
@@ -367,10 +398,10 @@ impl<T> Host<T> {
         // A merged rule stands for rules of any precedence. ACME challenges still pass.
         let rival = found.filter(|it| !self.merged.is_empty() && !it.rule().is_exempt);
         let merged = rival.and_then(|it| self.merged.get(it.compiled.part.namespace()));
-        Ok(first(merged.map_or(&[], Vec::as_slice), budget)?.or(found))
+        Ok(first(merged.map_or(&[], List::as_slice), budget)?.or(found))
     }
 
     fn canary(&self, entry: &Entry<T>) -> Option<&Entry<T>> {
-        (self.canaries > 0).then(|| self.indexed.get(&entry.canary_key())?.first())?
+        (self.canaries > 0).then(|| self.indexed.get(entry.canary_key().as_str())?.first())?
     }
 }

@@ -14,6 +14,7 @@ mod own;
 mod policy;
 #[cfg(test)]
 mod tests;
+mod transport;
 mod unserved;
 mod value;
 
@@ -21,4 +22,5 @@ pub use auth::{BasicAuth, ExternalAuth, Hash, Variables};
 pub use nginx::{Annotations, AuthSecret, BackendProtocol, Cors, Finding, Verdict};
 pub use own::Edge;
 pub use policy::{Affinity, Canary, HttpsRedirect, Limits, Policy};
+pub use transport::{DEFAULT_CERTIFICATE, default_certificate, passthrough_backend};
 pub use value::header_pattern;

@@ -21,6 +21,8 @@ pub struct Annotations {
     pub use_regex: bool,
     /// The protocol of all backends, if it is not plain HTTP.
     pub backend_protocol: BackendProtocol,
+    /// Whether TLS connections are forwarded by their server name, still encrypted.
+    pub ssl_passthrough: bool,
     /// The `Host` header that backends get.
     pub upstream_host: Option<String>,
     /// Cross-origin resource sharing.
@@ -160,6 +162,8 @@ impl Annotations {
             .map(|(http2, tls)| BackendProtocol { http2, tls });
         let protocols = [("HTTP", http), ("HTTPS", https), ("GRPC", grpc), ("GRPCS", grpcs)];
         self.backend_protocol = reader.get("backend-protocol", one_of(&protocols)).unwrap_or_default();
+        let passthrough = |value: &str| crate::transport::ssl_passthrough(value, &self.policy);
+        self.ssl_passthrough = reader.get("ssl-passthrough", passthrough).unwrap_or_default();
     }
 
     fn read_forwarding(&mut self, reader: &mut Reader<'_>) {
@@ -183,8 +187,10 @@ impl Annotations {
         policy.affinity = reader.affinity();
         self.upstream_host = reader.get("upstream-vhost", literal);
         self.cors = reader.cors();
-        // The proxy always streams, with HTTP/1.1, to endpoints.
-        let usual = [("proxy-buffering", "off"), ("proxy-request-buffering", "off"), ("proxy-http-version", "1.1")];
+        self.policy.buffers_requests =
+            reader.get("proxy-request-buffering", one_of(&[("on", true), ("off", false)])).unwrap_or(true);
+        // The proxy always streams responses, with HTTP/1.1, from endpoints.
+        let usual = [("proxy-buffering", "off"), ("proxy-http-version", "1.1")];
         for (name, usual) in usual.into_iter().chain([("service-upstream", "false"), ("load-balance", "round_robin")]) {
             reader.get(name, |value| (value == usual).then_some(()).ok_or_else(|| format!("is always {usual}")));
         }

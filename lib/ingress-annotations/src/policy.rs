@@ -33,6 +33,8 @@ pub struct Policy {
     pub limits: Limits,
     /// Longer request bodies get 413.
     pub body_bytes_max: Option<u64>,
+    /// Whether a backend with HTTP/1.1 gets a request only when its body is complete.
+    pub buffers_requests: bool,
     /// The timeout for connecting to an endpoint.
     pub connect_timeout: Option<Duration>,
     /// How long a backend may refuse to read the request.

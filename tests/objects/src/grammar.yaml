@@ -63,6 +63,7 @@ annotations:
          session-cookie-samesite: None|Lax|Strict, session-cookie-secure: <boolean>}
       - {enable-cors: <boolean>, cors-allow-origin: <origins>, cors-allow-methods: <names>, cors-allow-headers: <names>,
          cors-expose-headers: <names>, cors-allow-credentials: <boolean>, cors-max-age: <number>}
+      - {ssl-passthrough: <boolean>}
       - {proxy-buffering: on|off, proxy-request-buffering: on|off, proxy-http-version: 1.0|1.1, service-upstream: <boolean>,
          load-balance: round_robin|ewma, n0: <any>}
   - {kinds: [Ingress], prefix: ingress.skep.io/, groups: [{share-hosts-with: <names>}]}

@@ -89,6 +89,7 @@ pub(super) struct Certificates {
     /// The index in `list`, or why the Secret cannot be used.
     by_secret: HashMap<ObjectKey, Result<usize, Problem>>,
     list: Vec<Certificate>,
+    default: Option<usize>,
 }
 
 impl Certificates {
@@ -102,6 +103,14 @@ impl Certificates {
             Ok(self.list.len() - 1)
         };
         self.by_secret.entry(secret.clone()).or_insert_with(load).clone()
+    }
+
+    /// The index of the entry that stands for the default certificate.
+    pub(super) fn load_default(&mut self) -> usize {
+        *self.default.get_or_insert_with(|| {
+            self.list.push(Certificate::default());
+            self.list.len() - 1
+        })
     }
 
     /// Uses a loaded certificate for a hostname.

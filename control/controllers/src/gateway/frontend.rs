@@ -47,7 +47,7 @@ impl<'a> Builder<'a> {
             budget.spend(&certificate).map(|()| certificate)
         });
         let unresolved = identity.as_ref().and_then(|it| it.as_ref().err().cloned());
-        let frontend = Frontend { edge, validations: Vec::new(), client_certificate: identity.and_then(Result::ok) };
+        let frontend = Frontend { edge, client_certificate: identity.and_then(Result::ok), ..Frontend::default() };
         let unresolved = unresolved.map(|problem| problem.at("spec.tls.backend.clientCertificateRef"));
         Self { caches, gateway, frontend, unresolved, checked: HashMap::new() }
     }

@@ -1,5 +1,7 @@
 //! Ingresses. They share two listeners and one address.
 
+pub(super) mod tls;
+
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -71,7 +73,7 @@ pub(super) fn uses(ingress: &Ingress) -> Vec<String> {
     let (class, namespace) = (class(ingress), namespace(ingress));
     let mut keys = vec![format!("IngressClass/{class}")];
     keys.extend(hosts::index_keys(ingress));
-    let Annotations { auth_secret, policy, .. } = Annotations::parse(ingress.annotations());
+    let Annotations { auth_secret, policy, ssl_passthrough, .. } = Annotations::parse(ingress.annotations());
     if let Some(secret) = auth_secret {
         keys.extend([ON_DEMAND.to_owned(), format!("Secret/{}", secret_key(&secret, namespace))]);
     }
@@ -79,8 +81,9 @@ pub(super) fn uses(ingress: &Ingress) -> Vec<String> {
     keys.extend(server.map(|(name, namespace)| format!("Service/{namespace}/{name}")));
     keys.extend(server.map(|(_, namespace)| format!("ReferenceGrant/{namespace}")));
     let Some(spec) = &ingress.spec else { return keys };
+    keys.extend((ssl_passthrough || spec.tls.iter().flatten().next().is_some()).then(|| format!("TLS/{class}")));
     for secret in spec.tls.iter().flatten().filter_map(|tls| tls.secret_name.as_ref()) {
-        keys.extend([format!("TLS/{class}"), format!("Secret/{namespace}/{secret}")]);
+        keys.push(format!("Secret/{namespace}/{secret}"));
     }
     let paths = spec.rules.iter().flatten().flat_map(|rule| &rule.http).flat_map(|http| &http.paths);
     let services = paths.map(|path| &path.backend).chain(&spec.default_backend).flat_map(|backend| &backend.service);
@@ -119,6 +122,7 @@ pub(super) fn plan_listeners(caches: &Caches) -> Vec<Write> {
     let (mut writes, mut part) =
         (Vec::new(), Part { listeners: wanted.map(|(_, tls)| listener(tls)).collect(), ..Part::default() });
     part.frontend.edge = edge(caches, &classes, &mut writes);
+    writes.extend(tls::plan_default_certificate(caches, &classes, &mut part));
     let exposure =
         Exposure { sockets: part.listeners.iter().map(|it| it.socket.clone()).collect(), ..Default::default() };
     writes.extend(plan_part(caches, &Key::Ingresses, Some(&part).filter(|part| !part.listeners.is_empty())));
@@ -226,7 +230,7 @@ impl Translator<'_> {
             self.backends.budget.spend(&route).map_err(|problem| problem.at("spec.defaultBackend"))?;
             part.routes.push(route);
         }
-        Ok(())
+        self.passthrough(spec, part)
     }
 
     /// The routes of an Ingress that exceeds a limit: its paths, unchecked and without backends.
@@ -262,28 +266,26 @@ impl Translator<'_> {
         all_hosts: &[String],
         by_wildcard: &HashMap<String, Vec<&String>>,
     ) -> Result<(), Problem> {
-        let message = "spec.tls: secretName is required, as there is no default certificate";
-        let secret = tls.secret_name.as_ref().ok_or_else(|| Problem::new("InvalidCertificateRef", message));
-        let secret = secret.map(|name| ObjectKey::new(self.namespace, name));
-        match secret.and_then(|secret| self.certificates.load(self.caches, &mut self.backends.budget, &secret)) {
-            Ok(number) => {
-                let named: BTreeSet<&String> =
-                    tls.hosts.as_deref().filter(|named| !named.is_empty()).unwrap_or(all_hosts).iter().collect();
-                // Many namespaces may have a certificate for a wildcard. Each host gets its
-                // owner's.
-                let covered = named.iter().filter_map(|name| by_wildcard.get(*name)).flatten().copied();
-                let mut served: BTreeSet<&String> = covered.collect();
-                served.extend(named.iter().filter(|host| self.owners.check(host).is_ok()));
-                for host in served {
-                    self.certificates.serve(
-                        &mut self.backends.budget,
-                        number,
-                        (listener(true).socket, host.clone()),
-                    )?;
-                }
+        let secret = tls.secret_name.as_ref().filter(|name| !name.is_empty());
+        let load = |name: &String| {
+            self.certificates.load(self.caches, &mut self.backends.budget, &ObjectKey::new(self.namespace, name))
+        };
+        let number = match secret.map(load) {
+            Some(Ok(number)) => number,
+            Some(Err(problem)) if self.backends.budget.is_spent() => return Err(problem),
+            unusable => {
+                self.problems.extend(unusable.and_then(Result::err));
+                self.certificates.load_default()
             }
-            Err(problem) if self.backends.budget.is_spent() => return Err(problem),
-            Err(problem) => self.problems.push(problem),
+        };
+        let named: BTreeSet<&String> =
+            tls.hosts.as_deref().filter(|named| !named.is_empty()).unwrap_or(all_hosts).iter().collect();
+        // Many namespaces may have a certificate for a wildcard. Each host gets its owner's.
+        let covered = named.iter().filter_map(|name| by_wildcard.get(*name)).flatten().copied();
+        let mut served: BTreeSet<&String> = covered.collect();
+        served.extend(named.iter().filter(|host| self.owners.check(host).is_ok()));
+        for host in served {
+            self.certificates.serve(&mut self.backends.budget, number, (listener(true).socket, host.clone()))?;
         }
         Ok(())
     }

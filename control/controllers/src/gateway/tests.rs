@@ -1,3 +1,4 @@
+mod tls;
 mod triggers;
 
 use std::convert::Infallible;

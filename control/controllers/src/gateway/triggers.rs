@@ -10,6 +10,7 @@ use skep_reconcile::WorkQueue;
 use super::api::{BackendTLSPolicy, Gateway, ListenerSet, Route};
 use super::caches::{Caches, MADE, rank, service_of};
 use super::condition::holds;
+use super::ingress::tls::is_default_certificate;
 use super::key::Key;
 use super::route::Rivals;
 use super::routes::RouteKind;
@@ -276,7 +277,11 @@ fn watch_others(caches: &Caches, triggers: &Triggers) {
         }
     });
     triggers.on(&caches.certificates, "Secret", |wake, change| {
-        change.latest().into_iter().for_each(|it| wake.users(&format!("Secret/{}", ObjectKey::of(it.as_ref()))));
+        let Some(secret) = change.latest().map(|it| ObjectKey::of(it.as_ref())) else { return };
+        wake.users(&format!("Secret/{secret}"));
+        if is_default_certificate(wake.caches, &secret) {
+            wake.key(Key::Ingresses);
+        }
     });
     triggers.on(&caches.services, "Service", |wake, change| wake.service(change));
     triggers.on(&caches.parts, "Secret", |wake, change| {
