@@ -21,6 +21,8 @@ use crate::part::{Backend, Part, Rule, Target};
 pub struct Compiled<T> {
     /// Those of all routes, in order.
     pub(crate) rules: SmallVec<[CompiledRule; 1]>,
+    /// A copy from the policy.
+    pub connect_timeout: Option<Duration>,
     /// The proxy's state for the part.
     pub state: T,
     /// The source.
@@ -100,7 +102,8 @@ impl<T> Compiled<T> {
         }
         let pattern = part.policy.canary.as_ref().and_then(|canary| canary.header_pattern.as_deref());
         let canary_pattern = pattern.and_then(|pattern| skep_ingress_annotations::header_pattern(pattern).ok());
-        Self { part, state, problems, is_over_budget: false, keys, rules, canary_pattern }
+        let connect_timeout = part.policy.connect_timeout;
+        Self { part, state, connect_timeout, problems, is_over_budget: false, keys, rules, canary_pattern }
     }
 }
 

@@ -1,36 +1,24 @@
 //! A new server takes over from the running one, which may be of another version (ADR 73).
 //!
-//! The new server connects to a Unix socket. The running one sends [`SOCKETS`] for each interface
-//! and address, with the UDP and the TCP socket attached, then [`ZONE`] and a snapshot, and closes
-//! the connection. The new server then sends it SIGTERM. The sockets are never closed, so their
-//! queues lose nothing.
+//! The new server connects to a Unix socket. The running one sends the UDP and the TCP socket of
+//! each interface and address, then [`ZONE`] and a snapshot, and closes the connection. The new
+//! server then sends it SIGTERM.
 
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
-use std::mem::MaybeUninit;
+use std::io::{self, Read as _};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::sys::socket::{getsockopt, sockopt};
-use nix::unistd::Pid;
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
-    recvmsg, sendmsg,
-};
+use skep_handover::{Peer, receive_sockets, send_sockets};
 
 use crate::Change;
 use crate::link::Sockets;
 
 const SOCKET_FILE: &str = "server.sock";
-const SOCKETS: [u8; 1] = *b"S";
-const ZONE: [u8; 1] = *b"Z";
-/// The timeout for each read and write. A running server that exceeds it is killed.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const ZONE: u8 = b'Z';
 
 /// The state that a server gets from its predecessor.
 #[derive(Default)]
@@ -46,7 +34,7 @@ pub(crate) struct Inheritance {
 /// # Errors
 /// The server cannot be signalled.
 pub fn stop(dir: &Path) -> io::Result<()> {
-    connect(dir)?.map_or(Ok(()), |(_, pid)| signal(pid, Signal::SIGTERM))
+    connect(dir)?.map_or(Ok(()), |(_, server)| server.terminate())
 }
 
 /// Takes over from the running server, if there is one. Returns the listener for the next.
@@ -58,18 +46,16 @@ pub(crate) fn take_over(dir: &Path) -> io::Result<(UnixListener, Inheritance)> {
     // Otherwise two new servers could both take over from the same one.
     let lock = File::open(dir)?;
     lock.lock()?;
-    let running = connect(dir)?.map(|(stream, pid)| (receive(&stream), stream, pid));
+    let running = connect(dir)?.map(|(stream, server)| (receive(&stream), server));
     let path = dir.join(SOCKET_FILE);
     let _missing = fs::remove_file(&path);
     let listener = UnixListener::bind(path)?;
     let inheritance = match running {
         None => Inheritance::default(),
-        Some((Ok(inheritance), _, pid)) => signal(pid, Signal::SIGTERM).map(|()| inheritance)?,
-        Some((Err(error), mut stream, pid)) => {
-            tracing::warn!(%error, %pid, "the running DNS server failed to hand over; killing it");
-            signal(pid, Signal::SIGKILL)?;
-            // The connection ends with the process, which frees its ports.
-            let _reset = io::copy(&mut stream, &mut io::sink());
+        Some((Ok(inheritance), server)) => server.terminate().map(|()| inheritance)?,
+        Some((Err(error), server)) => {
+            tracing::warn!(%error, pid = server.id(), "the running DNS server failed to hand over; killing it");
+            server.kill()?;
             Inheritance::default()
         }
     };
@@ -80,54 +66,17 @@ pub(crate) fn take_over(dir: &Path) -> io::Result<(UnixListener, Inheritance)> {
 ///
 /// # Errors
 /// The new server has exited, or hangs.
-pub(crate) fn send(mut stream: &UnixStream, sockets: &[Arc<Sockets>], zone: &[Change]) -> io::Result<()> {
-    stream.set_nonblocking(false)?;
-    stream.set_write_timeout(Some(TIMEOUT))?;
-    for sockets in sockets {
-        let (fds, mut space) =
-            ([sockets.udp.as_fd(), sockets.tcp.as_fd()], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))]);
-        let mut attached = SendAncillaryBuffer::new(&mut space);
-        attached.push(SendAncillaryMessage::ScmRights(&fds));
-        sendmsg(stream, &[IoSlice::new(&SOCKETS)], &mut attached, SendFlags::NOSIGNAL)?;
-    }
-    stream.write_all(&ZONE)?;
-    stream.write_all(&serde_json::to_vec(zone)?)
+pub(crate) fn send(stream: &UnixStream, sockets: &[Arc<Sockets>], zone: &[Change]) -> io::Result<()> {
+    send_sockets(stream, sockets.iter().map(|it| [it.udp.as_fd(), it.tcp.as_fd()]), ZONE, &serde_json::to_vec(zone)?)
 }
 
-fn receive(mut stream: &UnixStream) -> io::Result<Inheritance> {
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    let mut inheritance = Inheritance::default();
-    loop {
-        let (mut tag, mut space) = ([0], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))]);
-        let mut attached = RecvAncillaryBuffer::new(&mut space);
-        recvmsg(stream, &mut [IoSliceMut::new(&mut tag)], &mut attached, RecvFlags::CMSG_CLOEXEC)?;
-        match (tag, attached.drain().next()) {
-            (SOCKETS, Some(RecvAncillaryMessage::ScmRights(fds))) => {
-                inheritance.sockets.extend(<[OwnedFd; 2]>::try_from(fds.collect::<Vec<_>>()));
-            }
-            (ZONE, _) => return stream.read_to_end(&mut inheritance.zone).map(|_| inheritance),
-            _ => return Err(io::ErrorKind::InvalidData.into()),
-        }
-    }
+fn receive(stream: &UnixStream) -> io::Result<Inheritance> {
+    let ((sockets, mut rest), mut zone) = (receive_sockets(stream, ZONE)?, Vec::new());
+    rest.read_to_end(&mut zone).map(|_| Inheritance { sockets, zone })
 }
 
 /// A connection to the running server, and its process.
-fn connect(dir: &Path) -> io::Result<Option<(UnixStream, Pid)>> {
-    let stream = match UnixStream::connect(dir.join(SOCKET_FILE)) {
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
-            return Ok(None);
-        }
-        connected => connected?,
-    };
-    match getsockopt(&stream, sockopt::PeerCredentials)?.pid() {
-        0 => Err(io::Error::other("a DNS server runs in another PID namespace")),
-        pid => Ok(Some((stream, Pid::from_raw(pid)))),
-    }
-}
-
-fn signal(pid: Pid, signal: Signal) -> io::Result<()> {
-    match kill(pid, signal) {
-        Err(nix::errno::Errno::ESRCH) => Ok(()),
-        sent => Ok(sent?),
-    }
+fn connect(dir: &Path) -> io::Result<Option<(UnixStream, Peer)>> {
+    let stream = skep_handover::connect(&dir.join(SOCKET_FILE))?;
+    stream.map(|stream| Peer::of(&stream).map(|server| (stream, server))).transpose()
 }

@@ -7,14 +7,12 @@ use std::ffi::OsStr;
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use hickory_proto::rr::Name;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::process::{Child, ChildStderr, ChildStdin, Command};
+use tokio::process::{Child, ChildStdin};
 use tracing::level_filters::LevelFilter;
 
 use crate::pressure::read_reports;
@@ -81,13 +79,8 @@ impl Process {
     /// # Errors
     /// The process cannot be started, or exits at once.
     pub async fn start(options: Options, links: Vec<PodLink>) -> io::Result<Self> {
-        // An upgrade may have replaced the file at the binary's path.
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0(NAME).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn()?;
-        let (input, log) = child.stdin.take().zip(child.stderr.take()).ok_or(io::ErrorKind::BrokenPipe)?;
-        tokio::spawn(copy_log(log));
-        tokio::spawn(read_reports(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?));
+        let (child, input, output) = skep_handover::spawn(NAME, skep_handover::own_binary(NAME))?;
+        tokio::spawn(read_reports(output));
         let mut process = Self { child, input };
         let log_filter = format!("warn,skep_dns={}", LevelFilter::current());
         process.send(&Start { options, links, log_filter }).await?;
@@ -119,26 +112,7 @@ impl Process {
     }
 
     async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
-        let mut line = serde_json::to_vec(message)?;
-        line.push(b'\n');
-        tokio::time::timeout(SEND_TIMEOUT, self.input.write_all(&line)).await?
-    }
-}
-
-/// Copies the server's JSON lines to the daemon's log. If the server inherited the daemon's
-/// standard error instead, a pipe from the daemon would never end.
-async fn copy_log(log: ChildStderr) {
-    let mut lines = BufReader::new(log).lines();
-    while let Ok(Some(line)) = lines.next_line().await {
-        let mut fields: Map<String, Value> = serde_json::from_str(&line).unwrap_or_default();
-        let [level, message, _] = ["level", "message", "timestamp"].map(|key| fields.remove(key).unwrap_or_default());
-        let (message, fields) = (message.as_str().unwrap_or(&line), Value::Object(fields));
-        match level.as_str() {
-            Some("TRACE" | "DEBUG") => tracing::debug!(%fields, "{message}"),
-            Some("INFO") => tracing::info!(%fields, "{message}"),
-            Some("WARN") => tracing::warn!(%fields, "{message}"),
-            _ => tracing::error!(%fields, "{message}"),
-        }
+        skep_handover::send_line(&mut self.input, message, SEND_TIMEOUT).await
     }
 }
 

@@ -41,10 +41,7 @@ struct Server {
 /// Runs the DNS server until SIGTERM, and returns its exit code.
 #[must_use]
 pub fn server_main() -> ExitCode {
-    // Signals from the daemon's terminal must not reach the server.
-    let _leader = nix::unistd::setsid();
-    // The kernel has named the process `exe`.
-    let _unnamed = std::fs::write("/proc/self/comm", NAME);
+    skep_handover::detach(NAME);
     let runtime = tokio::runtime::Builder::new_current_thread().thread_name(NAME).enable_all().build();
     match runtime.and_then(|runtime| runtime.block_on(run())) {
         Ok(()) => ExitCode::SUCCESS,

@@ -78,7 +78,8 @@ pub async fn run(
                 }
                 for delay in STOP_DELAYS {
                     tokio::time::sleep(delay).await;
-                    if let Err(error) = stop_proxy(&options.dir) {
+                    let dir = options.dir.clone();
+                    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || stop_proxy(&dir)).await {
                         tracing::warn!(%error, "failed to stop the ingress proxy; it keeps its last routes");
                     }
                 }

@@ -3,12 +3,13 @@
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use http::StatusCode;
 use rustls::server::{Accepted, Acceptor};
 use skep_httproute::{Matched, Mode, Open};
 use skep_https::Socket;
+use skep_ingress_annotations::Policy;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio_rustls::server::{StartHandshake, TlsStream};
@@ -17,7 +18,8 @@ use crate::connection::{self, Connection};
 use crate::exchange::Exchange;
 use crate::joined::Joined;
 use crate::sockets::Port;
-use crate::state::State;
+use crate::state::{Route, State};
+use crate::tls::SELF_SIGNED;
 use crate::upstream::Dial;
 
 /// The timeout of an ingress proxy for the PROXY protocol's header and the TLS handshake. Then the
@@ -89,19 +91,21 @@ async fn start(mut stream: Socket, connection: &mut Connection, has_tls: bool) -
         let open = table.listener(socket, &name).ok_or_else(|| io::Error::other("no listener has the server name"))?;
         let unrouted = || io::Error::other("no TLSRoute has the server name");
         let matched = match open.listener().mode {
-            Mode::Http => None,
+            Mode::Http => table.route_passthrough(open.listener(), &name),
             _ => Some(table.route_connection(open.listener(), &name).ok_or_else(unrouted)?),
         };
         (open.clone(), table.certificate(socket, &accepted.client_hello()), matched)
     };
     connection.server_name = Some(name);
     let matched = match matched {
-        Some(matched) if open.listener().mode == Mode::Passthrough => {
+        Some(matched) if open.listener().mode != Mode::Terminate => {
             return Ok(Started::Passed(stream, matched, bytes));
         }
         other => other,
     };
     let frontend = open.compiled.state.tls.frontend(open.validation()).ok_or_else(|| io::Error::other("invalid CA"))?;
+    let certificate =
+        certificate.or_else(|| open.compiled.part.frontend.has_self_signed.then(|| SELF_SIGNED.clone())?);
     let config = frontend.config(certificate, matched.is_none());
     let stream = Box::new(StartHandshake::from_parts(accepted, stream).into_stream(config).await?);
     connection.client_certificate = frontend.judge(stream.get_ref().1.peer_certificates());
@@ -169,8 +173,24 @@ async fn read_hello(stream: &mut Socket) -> io::Result<(Accepted, Vec<u8>)> {
     Err(io::Error::other("the ClientHello is too long"))
 }
 
-/// Forwards a connection of a TLSRoute. `terminated` is its listener, if the proxy has decrypted
-/// it.
+/// Applies the source ranges and limits of an Ingress to a connection that is passed through.
+fn admit(policy: &Policy, route: &Route, exchange: &mut Exchange) -> io::Result<()> {
+    // A trusted proxy names its clients in headers, which stay encrypted.
+    let (client, is_unknown) = (exchange.client, exchange.connection.has_trusted_headers());
+    let is_allowed = policy.allowed.is_empty() || policy.allowed.iter().any(|it| !is_unknown && it.contains(&client));
+    if !is_allowed || policy.denied.iter().any(|it| is_unknown || it.contains(&client)) {
+        exchange.status = StatusCode::FORBIDDEN.as_u16();
+        return Err(io::Error::other("the client's address is not allowed"));
+    }
+    exchange.limited = route.limiter.take(&policy.limits, client, Instant::now).map_err(|_| {
+        skep_https::count_refusal("ingress requests", "client");
+        io::Error::other("the client has exceeded a limit")
+    })?;
+    Ok(())
+}
+
+/// Forwards a connection of a TLSRoute, or of an Ingress with `ssl-passthrough`. `terminated` is
+/// its listener, if the proxy has decrypted it.
 async fn relay(
     mut client: impl AsyncRead + AsyncWrite + Unpin,
     connection: Arc<Connection>,
@@ -183,6 +203,7 @@ async fn relay(
     let state = &matched.compiled().state;
     exchange.set_route(&state.route);
     exchange.status = StatusCode::SERVICE_UNAVAILABLE.as_u16();
+    matched.policy().map_or(Ok(()), |policy| admit(policy, &state.route, &mut exchange))?;
     let _admission = proxy.admit(client_ip, &state.route).map_err(|_| io::Error::other("too many connections"))?;
     let target = matched.target().ok_or_else(|| io::Error::other("the backend is invalid"))?;
     let dial =

@@ -15,8 +15,9 @@ use seccompiler::{
 
 /// The proxy's user and group ID. Neither distributions nor systemd assign it.
 pub const USER: u32 = 61_000;
-/// The only directory that the proxy can write, in its root directory.
+/// The only two directories that the proxy can write, in its root directory.
 pub(crate) const LOG_DIR: &str = "log";
+pub(crate) const BODY_DIR: &str = "bodies";
 /// The C library resolves the names of authentication servers and trace collectors with these.
 const COPIED: [&str; 2] = ["etc/hosts", "etc/resolv.conf"];
 
@@ -38,6 +39,8 @@ const ALLOWED: &[libc::c_long] = &[
     // The access log and the resolver's files
     libc::SYS_openat, libc::SYS_lseek, libc::SYS_fstat, libc::SYS_newfstatat, libc::SYS_statx, libc::SYS_getdents64,
     libc::SYS_renameat2, libc::SYS_unlinkat,
+    // Buffered bodies
+    libc::SYS_pread64, libc::SYS_pwrite64, libc::SYS_statfs, libc::SYS_getcwd,
 ];
 #[cfg(target_arch = "x86_64")]
 const ALLOWED_HERE: &[libc::c_long] =
@@ -51,11 +54,11 @@ const ALLOWED_HERE: &[libc::c_long] = &[38];
 /// # Errors
 /// The caller is not root, `root` is not writable, or the kernel lacks seccomp.
 pub(crate) fn confine(root: &Path) -> io::Result<()> {
-    for dir in ["", "etc", LOG_DIR] {
+    for dir in ["", "etc", LOG_DIR, BODY_DIR] {
         fs::create_dir_all(root.join(dir))?;
         fs::set_permissions(root.join(dir), Permissions::from_mode(0o755))?;
     }
-    chown(root.join(LOG_DIR), Some(USER), Some(USER))?;
+    [LOG_DIR, BODY_DIR].iter().try_for_each(|dir| chown(root.join(dir), Some(USER), Some(USER)))?;
     for file in COPIED {
         fs::write(root.join(file), fs::read(Path::new("/").join(file)).unwrap_or_default())?;
         fs::set_permissions(root.join(file), Permissions::from_mode(0o644))?;

@@ -115,12 +115,16 @@ impl Body for Download {
             None => (!this.text.is_empty()).then(|| Frame::data(std::mem::take(&mut this.text))),
             Some(Stream { body, lease, timer, has_ended }) => {
                 let timed_out = || Poll::Ready(Some(Err("the backend timed out".into())));
-                let Poll::Ready(frame) = Pin::new(body).poll_frame(cx) else {
+                let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) else {
                     let is_over = timer.as_mut().is_some_and(|timer| timer.poll(cx, lease.upload()).is_ready());
                     return if is_over { timed_out() } else { Poll::Pending };
                 };
                 if timer.as_mut().is_some_and(|timer| !timer.advance()) {
                     return timed_out();
+                }
+                // hyper ends a body without an error when its stream is reset with NO_ERROR.
+                if frame.is_none() && lease.is_http2() && !body.is_end_stream() && body.size_hint().exact() != Some(0) {
+                    return Poll::Ready(Some(Err("the backend reset the stream before its end".into())));
                 }
                 frame.transpose().inspect(|frame| *has_ended = frame.as_ref().is_none_or(Frame::is_trailers))?
             }

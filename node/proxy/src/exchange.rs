@@ -38,13 +38,14 @@ pub(crate) struct Exchange {
     _busy: Busy,
 }
 
-/// The atomic form of [`RouteStats`].
+/// The atomic form of [`RouteStats`], with the most used counters close together.
 #[derive(Default)]
+#[repr(C)]
 pub(crate) struct Counters {
+    is_changed: AtomicBool,
+    duration_us: AtomicU64,
     statuses: [AtomicU64; 5],
     durations: [AtomicU64; DURATION_BOUNDS_MS.len()],
-    duration_us: AtomicU64,
-    is_changed: AtomicBool,
 }
 
 impl Exchange {
@@ -84,7 +85,9 @@ impl Exchange {
     }
 
     pub(crate) fn set_route(&mut self, route: &Arc<Route>) {
-        self.span.record("route", route.name.as_str());
+        if !self.span.is_disabled() {
+            self.span.record("route", route.name.as_str());
+        }
         self.route = Some(Arc::clone(route));
     }
 

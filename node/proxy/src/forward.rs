@@ -169,9 +169,13 @@ impl Routed<'_> {
         let invalid = if is_grpc { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::INTERNAL_SERVER_ERROR };
         let (target, policy) = (self.matched.target().ok_or(invalid)?, self.matched.policy());
 
-        let bytes_max = policy.and_then(|policy| policy.body_bytes_max);
-        if bytes_max.is_some_and(|max| body.size_hint().lower() > max) {
-            return Err(StatusCode::PAYLOAD_TOO_LARGE.into());
+        let is_http2 = head.version == Version::HTTP_2;
+        let upload = Upload::new(body, is_http2, policy.and_then(|policy| policy.body_bytes_max))?;
+        // Before the endpoints are chosen, which may change meanwhile. nginx streams gRPC too.
+        let streams = upload.is_end_stream() || target.http2;
+        if !streams && policy.is_some_and(|policy| policy.buffers_requests) {
+            let namespace = self.matched.compiled().part.namespace();
+            Box::pin(upload.buffer(&self.proxy.spools, namespace, &mut head.headers)).await?;
         }
         let (group, sticky, (target, route)) = self.choose(target, &head.headers);
         let mut dial = Dial::of(target, route, &self.gateway.state).ok_or(invalid)?;
@@ -181,18 +185,17 @@ impl Routed<'_> {
         let client = head.extensions.remove::<OnUpgrade>().filter(|_| head.headers.contains_key(header::UPGRADE));
         dial.http2 &= client.is_none();
         exchange.send_span(&mut head.headers);
-        let is_http2 = head.version == Version::HTTP_2;
         let (head, endpoints) = (
             Head { method: take(&mut head.method), uri: take(&mut head.uri), headers: take(&mut head.headers) },
             group.next(sticky),
         );
-        let upload = Upload::new(body, is_http2, bytes_max, is_grpc && is_http2 && dial.http2);
+        upload.set_may_pause(is_grpc && is_http2 && dial.http2);
         // If this future is dropped, so is the client's body.
         let sent_whole = upload.abort_on_drop();
         self.matched.mirrors().filter(|_| client.is_none()).for_each(|target| self.mirror(target, &head, &upload));
 
         let pauses = policy.map(|policy| [policy.send_timeout, policy.read_timeout]).unwrap_or_default();
-        let mut timer = Timer::new(self.matched.rule().timeout, pauses);
+        let mut timer = Timer::new(self.matched.timeout(), pauses);
         let mut sending = pin!(self.pool.send(&head, upload.share(), &endpoints, &dial));
         let sent = std::future::poll_fn(|cx| match sending.as_mut().poll(cx) {
             Poll::Pending => timer.as_mut().map_or(Poll::Pending, |timer| timer.poll(cx, &upload).map(|()| None)),

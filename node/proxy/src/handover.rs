@@ -2,49 +2,56 @@
 //!
 //! Each proxy listens on a Unix socket of its own, so one that fails to start hides no other. A new
 //! proxy connects to all of them while it is root. When it has its routes, it sends [`TAKE`]. The
-//! running one replies with [`SOCKET`] for each listening socket, which is attached, then [`NAMES`]
-//! and a line of JSON with their names. After [`DRAIN`], it accepts no more connections. The
-//! sockets are never closed, so their queues lose nothing.
+//! running one replies with its listening sockets, then [`NAMES`] and a line of JSON with their
+//! names. After [`DRAIN`], it closes its Unix socket and accepts no more connections.
+//!
+//! A confined proxy cannot send signals, so the daemon kills a predecessor that hangs.
 
 use std::fs::{self, DirBuilder};
-use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
-use std::mem::MaybeUninit;
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::path::{Path, PathBuf};
+use std::time::Instant;
 
-use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, SocketAddrUnix, SocketFlags, SocketType, recvmsg, sendmsg,
-};
+use skep_handover::{Peer, TIMEOUT, receive_sockets, send_sockets};
 use skep_httproute::Socket;
 
+use crate::server::DRAIN_TIMEOUT;
+
 const TAKE: [u8; 1] = *b"T";
-const SOCKET: [u8; 1] = *b"S";
-const NAMES: [u8; 1] = *b"N";
+const NAMES: u8 = b'N';
 const DRAIN: [u8; 1] = *b"D";
-/// The timeout for taking over. Then the new proxy opens other ports.
-const TIMEOUT: Duration = Duration::from_secs(10);
-const NAMES_BYTES_MAX: usize = 16 << 20;
+const NAMES_BYTES_MAX: u64 = 16 << 20;
 
 /// Listening sockets, each with the port of a Gateway that it serves.
 pub(crate) type Listening = Vec<(Socket, OwnedFd)>;
 
 /// Connections to the proxies that were running before.
 #[derive(Default)]
-pub(crate) struct Predecessors(Vec<UnixStream>);
+pub(crate) struct Predecessors(Vec<(PathBuf, UnixStream)>);
 
-/// Ends the proxies that use `dir`, after their requests in progress.
+/// A proxy that was running before, as the daemon sees it.
+pub(crate) struct Former {
+    pub(crate) path: PathBuf,
+    process: Peer,
+}
+
+/// Ends the proxies that use `dir`, after their requests in progress. Blocks until they accept no
+/// more connections, and kills those that hang.
 ///
 /// # Errors
 /// `dir` cannot be read.
 pub fn stop(dir: &Path) -> io::Result<()> {
-    match connect(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        running => running.map(Predecessors::drain),
+    let running = connect(dir)?;
+    let formers = running.formers();
+    running.drain();
+    for former in formers {
+        former.ensure_draining();
+        former.supervise();
     }
+    Ok(())
 }
 
 /// Connects to the running proxies. Also returns the listener for the next one.
@@ -56,14 +63,18 @@ pub(crate) fn register(dir: &Path) -> io::Result<(Predecessors, UnixListener)> {
     Ok((connect(dir)?, UnixListener::bind(dir.join(format!("{}.sock", std::process::id())))?))
 }
 
-fn connect(dir: &Path) -> io::Result<Predecessors> {
+pub(crate) fn connect(dir: &Path) -> io::Result<Predecessors> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Predecessors::default()),
+        entries => entries?,
+    };
     let mut running = Vec::new();
-    for entry in fs::read_dir(dir)? {
+    for entry in entries {
         let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "sock") {
-            match connect_at_once(&path) {
-                Ok(stream) => running.push(stream),
-                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => drop(fs::remove_file(path)),
+            match skep_handover::connect(&path) {
+                Ok(Some(stream)) => running.push((path, stream)),
+                Ok(None) => drop(fs::remove_file(path)),
                 Err(error) => tracing::warn!(%error, path = %path.display(), "failed to reach a running ingress proxy"),
             }
         }
@@ -71,55 +82,82 @@ fn connect(dir: &Path) -> io::Result<Predecessors> {
     Ok(Predecessors(running))
 }
 
-/// A proxy that accepts no connection must not block the caller.
-fn connect_at_once(path: &Path) -> io::Result<UnixStream> {
-    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-    let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
-    rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
-    let stream = UnixStream::from(socket);
-    stream.set_nonblocking(false).map(|()| stream)
-}
-
 impl Predecessors {
-    /// Gets their sockets. They keep accepting. Blocks.
-    pub(crate) fn take(&self) -> Listening {
-        let warn = |error: &io::Error| tracing::warn!(%error, "the running ingress proxy failed to hand over");
-        let started = Instant::now();
-        self.0.iter().filter_map(|stream| receive(stream, started).inspect_err(warn).ok()).flatten().collect()
+    /// Gets their sockets, and the paths of those that fail. They keep accepting. Blocks.
+    pub(crate) fn take(&self) -> (Listening, Vec<PathBuf>) {
+        let (mut sockets, mut failed) = (Vec::new(), Vec::new());
+        // All at once, so that one that hangs does not use up the time of the others.
+        std::thread::scope(|scope| {
+            let threads = Vec::from_iter(self.0.iter().map(|(path, stream)| (path, scope.spawn(|| receive(stream)))));
+            for (path, thread) in threads {
+                match thread.join().unwrap_or_else(|_| Err(io::ErrorKind::InvalidData.into())) {
+                    Ok(received) => sockets.extend(received),
+                    Err(error) => {
+                        tracing::warn!(%error, "the running ingress proxy failed to hand over");
+                        failed.push(path.clone());
+                    }
+                }
+            }
+        });
+        (sockets, failed)
     }
 
     /// Tells them to finish their connections, and to exit.
     pub(crate) fn drain(self) {
-        for mut stream in self.0 {
+        for (_, mut stream) in self.0 {
             let _exited = stream.write_all(&DRAIN);
+        }
+    }
+
+    /// Their processes, except those in other PID namespaces.
+    pub(crate) fn formers(&self) -> Vec<Former> {
+        let former =
+            |(path, stream): &(PathBuf, _)| Some(Former { path: path.clone(), process: Peer::of(stream).ok()? });
+        self.0.iter().filter_map(former).collect()
+    }
+}
+
+impl Former {
+    /// Whether it has not begun to drain.
+    pub(crate) fn listens(&self) -> bool {
+        !matches!(skep_handover::connect(&self.path), Ok(None))
+    }
+
+    /// Blocks until its ports are free.
+    pub(crate) fn kill(&self) {
+        let pid = self.process.id();
+        tracing::warn!(pid, "a former ingress proxy hangs; killing it");
+        if let Err(error) = self.process.kill() {
+            tracing::warn!(%error, pid, "failed to kill a former ingress proxy");
+        }
+    }
+
+    /// After [`DRAIN`], kills it if it does not drain or exit in time, as long as the caller runs.
+    pub(crate) fn supervise(self) {
+        let _refused = std::thread::Builder::new().spawn(move || {
+            self.ensure_draining();
+            let started = Instant::now();
+            while self.process.is_running() && started.elapsed() < DRAIN_TIMEOUT {
+                std::thread::sleep(TIMEOUT);
+            }
+            if !self.process.wait_while(|| true) {
+                self.kill();
+            }
+        });
+    }
+
+    fn ensure_draining(&self) {
+        if !self.process.wait_while(|| self.listens()) {
+            self.kill();
         }
     }
 }
 
-fn receive(mut stream: &UnixStream, started: Instant) -> io::Result<Listening> {
-    // A timeout of zero is an error.
-    let limit = move || stream.set_read_timeout(Some(TIMEOUT.saturating_sub(started.elapsed())));
+fn receive(mut stream: &UnixStream) -> io::Result<Listening> {
     stream.write_all(&TAKE)?;
-    let mut fds = Vec::new();
-    loop {
-        let (mut tag, mut space) = ([0], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
-        let mut attached = RecvAncillaryBuffer::new(&mut space);
-        limit()?;
-        recvmsg(stream, &mut [IoSliceMut::new(&mut tag)], &mut attached, RecvFlags::CMSG_CLOEXEC)?;
-        match (tag, attached.drain().next()) {
-            (SOCKET, Some(RecvAncillaryMessage::ScmRights(attached))) => fds.extend(attached),
-            (NAMES, _) => break,
-            _ => return Err(io::ErrorKind::InvalidData.into()),
-        }
-    }
-    let (mut line, mut buffer) = (Vec::new(), [0; 16 << 10]);
-    while !line.ends_with(b"\n") {
-        match limit().and_then(|()| stream.read(&mut buffer))? {
-            len if len > 0 && line.len() < NAMES_BYTES_MAX => line.extend_from_slice(&buffer[..len]),
-            _ => return Err(io::ErrorKind::InvalidData.into()),
-        }
-    }
-    Ok(serde_json::from_slice::<Vec<Socket>>(&line)?.into_iter().zip(fds).collect())
+    let ((fds, rest), mut line) = (receive_sockets::<1>(stream, NAMES)?, String::new());
+    BufReader::new(rest.take(NAMES_BYTES_MAX)).read_line(&mut line)?;
+    Ok(serde_json::from_str::<Vec<Socket>>(&line)?.into_iter().zip(fds.into_iter().flatten()).collect())
 }
 
 /// Answers a successor or [`stop`]. Returns whether the proxy must drain. Blocks.
@@ -128,19 +166,13 @@ fn receive(mut stream: &UnixStream, started: Instant) -> io::Result<Listening> {
 /// The successor has exited, or hangs.
 pub(crate) fn answer(mut stream: &UnixStream, sockets: impl Fn() -> Listening) -> io::Result<bool> {
     stream.set_nonblocking(false)?;
-    stream.set_write_timeout(Some(TIMEOUT))?;
     loop {
         let mut tag = [0];
         if stream.read(&mut tag)? == 0 || tag != TAKE {
             return Ok(tag == DRAIN);
         }
         let (names, fds): (Vec<Socket>, Vec<OwnedFd>) = sockets().into_iter().unzip();
-        for fd in fds {
-            let (fds, mut space) = ([fd.as_fd()], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
-            let mut attached = SendAncillaryBuffer::new(&mut space);
-            attached.push(SendAncillaryMessage::ScmRights(&fds));
-            sendmsg(stream, &[IoSlice::new(&SOCKET)], &mut attached, SendFlags::NOSIGNAL)?;
-        }
-        stream.write_all(&[&NAMES[..], &serde_json::to_vec(&names)?, b"\n"].concat())?;
+        let line = format!("{}\n", serde_json::to_string(&names)?);
+        send_sockets(stream, fds.iter().map(|fd| [fd.as_fd()]), NAMES, line.as_bytes())?;
     }
 }

@@ -15,7 +15,8 @@
 //! Tasks: each worker thread has one for each listening socket, and for each of its connections,
 //! HTTP/2 streams and mirrored requests. The main thread answers successors and expires idle state.
 //! One thread follows the daemon, and another writes the access log. Blocking threads hash
-//! passwords, resolve names and match expensive rules.
+//! passwords, resolve names, match expensive rules, and write and read buffered bodies. In the
+//! daemon, one thread for each replaced proxy waits for its end.
 
 #![forbid(unsafe_code)]
 
@@ -39,6 +40,7 @@ mod process;
 mod protocol;
 mod server;
 mod sockets;
+mod spool;
 mod state;
 mod tables;
 mod tls;

@@ -2,19 +2,19 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::process::Stdio;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value};
 use skep_httproute::Report;
 use tokio::io::{AsyncWriteExt as _, BufWriter};
-use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
+use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tracing::level_filters::LevelFilter;
 
+use crate::handover::{self, Former};
 use crate::protocol::{Input, Message, Options, SetAside, Stats, Synced};
 
 /// The name under which the binary acts as the proxy.
@@ -27,7 +27,6 @@ const INHERITED: [&str; 4] = ["LD_LIBRARY_PATH", "RUST_BACKTRACE", "SSL_CERT_DIR
 /// take.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
-const LOG_LINE_BYTES_MAX: usize = 64 << 10;
 
 /// A running proxy. Once it listens, it keeps serving its last state when this value is dropped or
 /// the daemon dies, until the next proxy takes over or [`stop`](crate::stop) is called.
@@ -35,6 +34,8 @@ pub struct Process {
     child: Child,
     input: BufWriter<ChildStdin>,
     output: FramedRead<ChildStdout, LinesCodec>,
+    /// Until the first [`Process::sync`].
+    formers: Option<Vec<Former>>,
 }
 
 /// Whether the binary was started by [`Process::start`], and must call
@@ -51,18 +52,15 @@ impl Process {
     /// # Errors
     /// The process cannot be started.
     pub async fn start(options: &Options) -> io::Result<Self> {
-        // An upgrade may have replaced the file at the binary's path.
-        let mut command = Command::new("/proc/self/exe");
+        let formers = Some(handover::connect(&options.dir)?.formers());
+        let mut command = skep_handover::own_binary(NAME);
         // Libraries warn about what any client can send.
         let filter = format!("opentelemetry=warn,skep=warn,skep_proxy={}", LevelFilter::current());
-        command.arg0(NAME).env_clear().env(LOG_FILTER, filter);
+        command.env_clear().env(LOG_FILTER, filter);
         command.envs(INHERITED.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-        let pipes = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
-        let ((input, output), log) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
-        tokio::spawn(copy_log(log));
+        let (child, input, output) = skep_handover::spawn(NAME, command)?;
         let output = FramedRead::new(output, LinesCodec::new_with_max_length(RESPONSE_BYTES_MAX));
-        let mut process = Self { child, input: BufWriter::new(input), output };
+        let mut process = Self { child, input: BufWriter::new(input), output, formers };
         process.send(options).await?;
         Ok(process)
     }
@@ -91,13 +89,20 @@ impl Process {
     }
 
     /// Waits until all changes are in effect, and opens and closes sockets as they say. The first
-    /// call takes over from the running proxy. New sockets get the ports of the `former` report if
-    /// these are free, because Services still lead there.
+    /// call takes over from the running proxy, or kills it if it hangs. New sockets get the ports
+    /// of the `former` report if these are free, because Services still lead there.
     ///
     /// # Errors
     /// The proxy has exited, or hangs.
     pub async fn sync(&mut self, former: Report) -> io::Result<Synced> {
-        self.call(&Message::Sync(former)).await
+        let Some(formers) = self.formers.take() else { return self.call(&Message::Sync(former)).await };
+        let failed: Vec<PathBuf> = self.call(&Message::Take).await?;
+        let (hung, replaced): (Vec<_>, _) =
+            formers.into_iter().partition(|it| failed.contains(&it.path) && it.listens());
+        tokio::task::spawn_blocking(move || hung.iter().for_each(Former::kill)).await?;
+        let synced = self.call(&Message::Sync(former)).await?;
+        replaced.into_iter().for_each(Former::supervise);
+        Ok(synced)
     }
 
     /// Reads the counters, once each worker has shown that it runs.
@@ -119,9 +124,7 @@ impl Process {
     }
 
     async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
-        let mut line = serde_json::to_vec(message)?;
-        line.push(b'\n');
-        tokio::time::timeout(TIMEOUT, self.input.write_all(&line)).await?
+        skep_handover::send_line(&mut self.input, message, TIMEOUT).await
     }
 
     async fn call<T: DeserializeOwned>(&mut self, message: &Message) -> io::Result<T> {
@@ -132,22 +135,5 @@ impl Process {
             Ok(serde_json::from_str(&line)?)
         };
         tokio::time::timeout(TIMEOUT, response).await?
-    }
-}
-
-/// Copies the proxy's JSON lines to the daemon's log.
-async fn copy_log(log: ChildStderr) {
-    let mut lines = FramedRead::new(log, LinesCodec::new_with_max_length(LOG_LINE_BYTES_MAX));
-    while let Some(Ok(line)) = lines.next().await {
-        let mut fields: Map<String, Value> = serde_json::from_str(&line).unwrap_or_default();
-        let [level, message, _] = ["level", "message", "timestamp"].map(|key| fields.remove(key).unwrap_or_default());
-        let (message, fields) =
-            (message.as_str().unwrap_or(&line).replace(char::is_control, " "), Value::Object(fields));
-        match level.as_str() {
-            Some("TRACE" | "DEBUG") => tracing::debug!(%fields, "{message}"),
-            Some("INFO") => tracing::info!(%fields, "{message}"),
-            Some("WARN") => tracing::warn!(%fields, "{message}"),
-            _ => tracing::error!(%fields, "{message}"),
-        }
     }
 }

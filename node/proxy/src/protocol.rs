@@ -12,13 +12,17 @@ use skep_httproute::{Part, Report};
 pub const DURATION_BOUNDS_MS: [u64; 12] = [1, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000];
 
 /// The labels `limit` and `reason` of the counters in [`Stats`].
-pub const REFUSALS: [(&str, &str); 13] = [
+pub const REFUSALS: [(&str, &str); 17] = [
     ("ingress_connections", "evicted"),
     ("ingress_connections", "full"),
     ("ingress_requests", "account"),
     ("ingress_requests", "total"),
     ("ingress_requests", "route"),
     ("ingress_requests", "client"),
+    ("ingress_bodies", "size"),
+    ("ingress_bodies", "full"),
+    ("ingress_bodies", "disk"),
+    ("ingress_bodies", "streamed"),
     ("ingress_mirrors", "full"),
     ("ingress_passwords", "full"),
     ("ingress_matching", "full"),
@@ -82,6 +86,8 @@ pub(crate) enum Message {
     Change(Input),
     /// Gets an optional [`SetAside`].
     Flush,
+    /// Takes the predecessors' sockets for the first `Sync`. Gets the paths of those that failed.
+    Take,
     /// Gets [`Synced`].
     Sync(Report),
     /// Gets [`Stats`].

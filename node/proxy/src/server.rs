@@ -12,7 +12,7 @@ use skep_telemetry::Registry;
 use tokio::net::UnixListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::handover::{self, Predecessors};
+use crate::handover::{self, Listening, Predecessors};
 use crate::process::{LOG_FILTER, NAME};
 use crate::protocol::{Input, Message, Options, REFUSALS, SetAside, Stats, Synced};
 use crate::sockets::Sockets;
@@ -22,7 +22,7 @@ use crate::{confine, tls};
 /// How long a replaced ingress proxy serves its remaining connections, such as WebSockets. Then it
 /// exits.
 #[doc(alias = "limit")]
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(3_600);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(3_600);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Follows the daemon.
@@ -31,6 +31,7 @@ struct Server {
     sockets: Arc<Mutex<Sockets>>,
     /// Until the first [`Message::Sync`].
     predecessors: Option<Predecessors>,
+    inherited: Listening,
     /// The requests in progress of each namespace that has a part.
     namespaces: HashMap<String, Weak<Count>>,
     /// The response to the next [`Message::Flush`].
@@ -40,10 +41,7 @@ struct Server {
 /// Runs the proxy until it has been replaced or stopped, and returns its exit code.
 #[must_use]
 pub fn server_main() -> ExitCode {
-    // Signals from the daemon's terminal must not reach the proxy.
-    let _leader = nix::unistd::setsid();
-    // The kernel has named the process `exe`.
-    let _unnamed = std::fs::write("/proc/self/comm", NAME);
+    skep_handover::detach(NAME);
     let Err(error) = run() else { return ExitCode::SUCCESS };
     let _unread = writeln!(io::stderr(), "the ingress proxy failed: {error}");
     ExitCode::FAILURE
@@ -66,9 +64,15 @@ fn run() -> io::Result<()> {
     confine::confine(&dir.join("root"))?;
 
     let (sockets, done) = (Arc::new(Mutex::new(Sockets::new(proxy, addresses))), CancellationToken::new());
-    let (namespaces, set_aside) = Default::default();
-    let server =
-        Server { proxy, sockets: Arc::clone(&sockets), predecessors: Some(predecessors), namespaces, set_aside };
+    let (inherited, namespaces, set_aside) = Default::default();
+    let server = Server {
+        proxy,
+        sockets: Arc::clone(&sockets),
+        predecessors: Some(predecessors),
+        inherited,
+        namespaces,
+        set_aside,
+    };
     let orphaned = done.clone();
     runtime.spawn_blocking(move || server.follow(&orphaned));
     runtime.spawn(async {
@@ -120,6 +124,11 @@ impl Server {
                 Message::Change(Input::Endpoints(service, ports)) => self.proxy.endpoints.set(service, ports),
                 Message::Change(Input::Address(address, is_used)) => self.proxy.names.set(address, is_used),
                 Message::Flush => respond(&self.set_aside.take()),
+                Message::Take => {
+                    let (inherited, failed) = self.predecessors.as_ref().map(Predecessors::take).unwrap_or_default();
+                    self.inherited = inherited;
+                    respond(&failed);
+                }
                 Message::Sync(former) => respond(&self.sync(&former)),
                 Message::Stats => respond(&self.stats()),
             }
@@ -157,7 +166,7 @@ impl Server {
 
     fn sync(&mut self, former: &Report) -> Synced {
         let predecessors = self.predecessors.take().unwrap_or_default();
-        let inherited = predecessors.take();
+        let inherited = std::mem::take(&mut self.inherited);
         let mut sockets = lock(&self.sockets);
         let is_complete = sockets.ensure(inherited, former);
         predecessors.drain();

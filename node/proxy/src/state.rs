@@ -18,6 +18,7 @@ use crate::exchange::Counters;
 use crate::forward::MIRRORS;
 use crate::limiter::Limiter;
 use crate::names::Names;
+use crate::spool::Spools;
 use crate::tables::Tables;
 use crate::tls::Configs;
 use crate::worker::{self, Worker};
@@ -46,32 +47,35 @@ pub(crate) struct Proxy {
     /// Has a token for each client connection and listening socket.
     pub(crate) open: TaskTracker,
     pub(crate) mirrors: FairPool,
+    pub(crate) spools: Spools,
     pub(crate) access_log: AccessLog,
     requests: Quota,
     requests_max: usize,
 }
 
-/// The state of one version of a part.
+/// The state of one version of a part. All requests read `route`, so it comes first.
+#[repr(C)]
 pub(crate) struct State {
+    pub(crate) route: Arc<Route>,
     /// Differs from that of all other versions and parts.
     pub(crate) id: u64,
-    pub(crate) route: Arc<Route>,
     pub(crate) edge: Arc<Edge>,
     pub(crate) tls: Configs,
     pub(crate) passwords: Passwords,
 }
 
-/// The state of a part that outlives its changes.
+/// The state of a part that outlives its changes. The fields that all requests use come first.
 #[derive(Default)]
+#[repr(C)]
 pub(crate) struct Route {
+    requests: AtomicUsize,
+    namespace_requests: Arc<Count>,
+    pub(crate) counters: Counters,
     /// `KIND/NAMESPACE/NAME`, with the kind in lower case.
     pub(crate) name: String,
     pub(crate) namespace: String,
-    pub(crate) counters: Counters,
     pub(crate) limiter: Limiter,
     pub(crate) mirrors: Arc<Count>,
-    requests: Arc<Count>,
-    namespace_requests: Arc<Count>,
 }
 
 /// The number of things in progress.
@@ -84,7 +88,7 @@ pub(crate) struct Counted(Arc<Count>);
 /// The room for one request or forwarded connection.
 pub(crate) struct Admission {
     _source: Permit,
-    _route: [Counted; 2],
+    route: Arc<Route>,
 }
 
 /// Why there is no room.
@@ -112,6 +116,7 @@ impl Proxy {
             connections: Connections::public("ingress connections", connections_max, &CancellationToken::new()),
             open: TaskTracker::new(),
             mirrors: FairPool::new(MIRRORS),
+            spools: Spools::new(),
             access_log: AccessLog::default(),
             requests: Quota::public("ingress requests", requests_max),
             requests_max,
@@ -119,14 +124,15 @@ impl Proxy {
     }
 
     /// So that neither a client nor a backend that hangs takes the room of all others.
-    pub(crate) fn admit(&self, client: std::net::IpAddr, route: &Route) -> Result<Admission, Crowded> {
+    pub(crate) fn admit(&self, client: std::net::IpAddr, route: &Arc<Route>) -> Result<Admission, Crowded> {
         let source = self.requests.take(&Account::Source(client.into()), 1).map_err(Crowded::Source)?;
-        let own = route.requests.take(self.requests_max / 2);
-        let Some(counts) = own.zip(route.namespace_requests.take(self.requests_max / 4 * 3)) else {
+        let [own, shared] = route.in_progress().map(|count| count.fetch_add(1, Ordering::Relaxed));
+        let admission = Admission { _source: source, route: Arc::clone(route) };
+        if own >= self.requests_max / 2 || shared >= self.requests_max / 4 * 3 {
             skep_https::count_refusal("ingress requests", "route");
             return Err(Crowded::Route);
-        };
-        Ok(Admission { _source: source, _route: counts.into() })
+        }
+        Ok(admission)
     }
 
     /// Expires idle state.
@@ -151,6 +157,17 @@ impl Route {
         let name = format!("{}/{object}", secret.split('-').next().unwrap_or_default());
         let namespace = object.split('/').next().unwrap_or_default().to_owned();
         Self { name, namespace, namespace_requests, ..Self::default() }
+    }
+
+    /// Its own requests, and those of its namespace.
+    fn in_progress(&self) -> [&AtomicUsize; 2] {
+        [&self.requests, &self.namespace_requests.0]
+    }
+}
+
+impl Drop for Admission {
+    fn drop(&mut self) {
+        self.route.in_progress().iter().for_each(|count| _ = count.fetch_sub(1, Ordering::Relaxed));
     }
 }
 

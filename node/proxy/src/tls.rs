@@ -28,6 +28,14 @@ static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
     Arc::new(roots)
 });
 
+/// The last resort for Ingresses. No client trusts it, so each process has its own.
+pub(crate) static SELF_SIGNED: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
+    let mut params = rcgen::CertificateParams::new(["ingress.local".to_owned()]).ok()?;
+    params.distinguished_name.push(rcgen::DnType::CommonName, "Skep default ingress certificate");
+    let key = rcgen::KeyPair::generate().ok()?;
+    certified_key(&params.self_signed(&key).ok()?.pem(), &key.serialize_pem()).ok().map(Arc::new)
+});
+
 /// The TLS settings of a part. An entry is `None` if its CA bundle is unusable.
 pub(crate) struct Configs {
     /// For listeners without validation, if the part has any with TLS.

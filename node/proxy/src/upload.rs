@@ -1,5 +1,5 @@
-//! The body of a request, on its way to a backend. It is streamed, and its start is kept for a
-//! retry. Trailers are dropped, as in nginx: they would pass by all rules for headers.
+//! The body of a request, on its way to a backend. It is buffered, or else streamed with its start
+//! kept for a retry. Trailers are dropped, as in nginx: they would pass by all rules for headers.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -7,16 +7,20 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::StatusCode;
+use http::header::CONTENT_LENGTH;
+use http::{HeaderMap, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 
+use crate::access::retry_later;
+use crate::forward::Local;
+use crate::spool::{Full, Spool, Spools};
 use crate::state::lock;
 
-/// The start of a request body that an ingress proxy keeps, in up to 16 pieces. A request is not
-/// retried once more of it has been sent.
+/// The start of a streamed request body that an ingress proxy keeps, in up to 16 pieces. A request
+/// is not retried once more of it has been sent.
 #[doc(alias = "limit")]
 const KEPT_BYTES_MAX: u64 = 64 << 10;
 const KEPT_FRAMES_MAX: usize = 16;
@@ -24,6 +28,10 @@ const KEPT_FRAMES_MAX: usize = 16;
 /// response is 408.
 #[doc(alias = "limit")]
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The `Content-Length` up to which an ingress proxy buffers a request body. A longer one is
+/// streamed.
+#[doc(alias = "limit")]
+const BUFFERED_LENGTH_MAX: u64 = 256 << 20;
 /// A mirror that is further behind is canceled.
 const MIRROR_FRAMES_MAX: usize = 32;
 
@@ -52,12 +60,17 @@ struct Source {
     /// `None` once it is aborted.
     body: Option<Incoming>,
     is_http2: bool,
-    /// The task that waits for the client.
+    /// The task that waits for the client, or for the spool.
     reader: Option<Waker>,
     len: Option<u64>,
     /// Readers of earlier attempts get errors.
     attempt: u32,
-    /// All frames so far. `None` if there can be no retry.
+    /// The first `spooled` bytes. `None` once no attempt can need them.
+    spool: Option<Box<Spool>>,
+    spooled: u64,
+    /// Whether the current attempt has yet to read some of them.
+    is_replaying: bool,
+    /// All frames after those. `None` if there can be no retry.
     kept: Option<Vec<Bytes>>,
     frames: usize,
     bytes: u64,
@@ -80,9 +93,12 @@ pub(crate) struct AbortOnDrop(Upload);
 pub(crate) struct Incomplete;
 
 impl Upload {
-    pub(crate) fn new(body: Incoming, is_http2: bool, bytes_max: Option<u64>, may_pause: bool) -> Self {
+    pub(crate) fn new(body: Incoming, is_http2: bool, bytes_max: Option<u64>) -> Result<Self, StatusCode> {
         if body.is_end_stream() {
-            return Self::Empty;
+            return Ok(Self::Empty);
+        }
+        if bytes_max.is_some_and(|max| body.size_hint().lower() > max) {
+            return Err(StatusCode::PAYLOAD_TOO_LARGE);
         }
         let source = Source {
             len: body.size_hint().exact(),
@@ -90,6 +106,9 @@ impl Upload {
             is_http2,
             reader: None,
             attempt: 0,
+            spool: None,
+            spooled: 0,
+            is_replaying: false,
             kept: Some(Vec::new()),
             frames: 0,
             bytes: 0,
@@ -98,10 +117,47 @@ impl Upload {
             failure: None,
             mirrors: Vec::new(),
             progress: Some(Instant::now()),
-            may_pause,
+            may_pause: false,
             pause: None,
         };
-        Self::Client(Reader { source: Arc::new(Mutex::new(source)), attempt: 0, frames: 0, bytes: 0 })
+        Ok(Self::Client(Reader { source: Arc::new(Mutex::new(source)), attempt: 0, frames: 0, bytes: 0 }))
+    }
+
+    pub(crate) fn set_may_pause(&self, may_pause: bool) {
+        self.with(|source| source.may_pause = may_pause);
+    }
+
+    /// Reads the whole body from the client, and sets its length in `headers`. Without room, the
+    /// rest of a body that has a length is streamed. Any other is refused, because a backend may
+    /// take it for empty. Not for rules with mirrors.
+    pub(crate) async fn buffer(
+        &self,
+        spools: &'static Spools,
+        namespace: &str,
+        headers: &mut HeaderMap,
+    ) -> Result<(), Local> {
+        let (Self::Client(Reader { source, .. }), len) = (self, self.size_hint().exact()) else { return Ok(()) };
+        if len.is_some_and(|len| len > BUFFERED_LENGTH_MAX) {
+            return Ok(());
+        }
+        let mut spool = Box::new(spools.start(namespace, len.is_some()));
+        lock(source).kept = None;
+        while !self.is_complete() {
+            let data = std::future::poll_fn(|cx| lock(source).poll_client(cx)).await?;
+            match spool.push(data.unwrap_or_default()).await {
+                Ok(()) => {}
+                Err(full) if len.is_none() => return Err(refuse(&full)),
+                Err(_) => {
+                    skep_https::count_refusal("ingress bodies", "streamed");
+                    break;
+                }
+            }
+        }
+        let source = &mut *lock(source);
+        headers.insert(CONTENT_LENGTH, (*source.len.get_or_insert(spool.len())).into());
+        (source.spooled, source.is_replaying) = (spool.len(), spool.len() > 0);
+        (source.spool, source.kept, source.frames) = (Some(spool), Some(Vec::new()), 0);
+        Ok(())
     }
 
     /// Another handle. Only one may be read.
@@ -130,6 +186,7 @@ impl Upload {
         let Self::Client(reader) = self else { return matches!(self, Self::Empty) };
         let mut source = lock(&reader.source);
         source.attempt += 1;
+        source.is_replaying = source.spooled > 0;
         reader.attempt = source.attempt;
         source.kept.is_some() && source.failure.is_none()
     }
@@ -137,13 +194,15 @@ impl Upload {
     /// There will be no retry.
     pub(crate) fn commit(&self) {
         // A backend may respond before it has read the frames of an earlier attempt.
-        self.with(|source| source.kept.take_if(|_| source.attempt == 0));
+        self.with(|source| {
+            (source.kept.take_if(|_| source.attempt == 0), source.spool.take_if(|_| !source.is_replaying))
+        });
     }
 
     pub(crate) fn is_complete(&self) -> bool {
         match self {
             Self::Mirror(shared) => lock(shared).1,
-            _ => self.with(|source| source.is_complete).unwrap_or(true),
+            _ => self.with(|source| source.is_complete && !source.is_replaying).unwrap_or(true),
         }
     }
 
@@ -163,13 +222,30 @@ impl Upload {
     }
 }
 
+fn refuse(full: &Full) -> Local {
+    let reason = match full {
+        Full::Size => "size",
+        Full::Budget => "full",
+        Full::Disk(_) => "disk",
+    };
+    skep_https::count_refusal("ingress bodies", reason);
+    tracing::debug!(error = ?full, "failed to buffer a request body");
+    let text = Some(format!("{full}; send Content-Length, or turn off proxy-request-buffering\n"));
+    match full {
+        Full::Size => Local { text, ..StatusCode::PAYLOAD_TOO_LARGE.into() },
+        _ => retry_later(StatusCode::SERVICE_UNAVAILABLE, text),
+    }
+}
+
 impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         let taken = self.0.with(|source| {
             source.mirrors.clear();
-            (source.body.take_if(|_| !source.is_complete), source.reader.take())
+            source.spool = None;
+            let reader = source.reader.take().filter(|_| !source.is_complete || source.is_replaying);
+            (source.body.take_if(|_| !source.is_complete), reader)
         });
-        taken.and_then(|(body, reader)| body.and(reader)).into_iter().for_each(Waker::wake);
+        taken.and_then(|(_, reader)| reader).into_iter().for_each(Waker::wake);
     }
 }
 
@@ -211,6 +287,14 @@ impl Reader {
         if source.attempt != self.attempt || source.failure.is_some() {
             return Poll::Ready(Err(Incomplete));
         }
+        if self.bytes < source.spooled {
+            source.reader = Some(cx.waker().clone());
+            let data =
+                ready!(source.spool.as_mut().ok_or(Incomplete)?.poll_read(self.bytes, cx)).map_err(|_| Incomplete)?;
+            self.bytes += data.len() as u64;
+            (source.progress, source.is_replaying) = (Some(Instant::now()), self.bytes < source.spooled);
+            return Poll::Ready(Ok(Some(data)));
+        }
         let data = if self.frames < source.frames {
             Some(source.kept.as_ref().and_then(|kept| kept.get(self.frames)).ok_or(Incomplete)?.clone())
         } else if source.is_complete {
@@ -249,7 +333,8 @@ impl Body for Upload {
         match self {
             Self::Empty => true,
             Self::Client(reader) => {
-                self.with(|source| source.is_complete && source.frames == reader.frames) == Some(true)
+                self.with(|source| source.is_complete && !source.is_replaying && source.frames == reader.frames)
+                    == Some(true)
             }
             Self::Mirror(shared) => lock(shared).1,
         }

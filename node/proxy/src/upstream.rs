@@ -192,6 +192,10 @@ impl Lease {
         self.key.endpoint
     }
 
+    pub(crate) fn is_http2(&self) -> bool {
+        self.key.http2
+    }
+
     pub(crate) fn upload(&self) -> &Upload {
         &self.upload
     }
@@ -241,7 +245,7 @@ impl Dial {
     /// For a target of `route`, and a request on a listener of `gateway`. `None` if its TLS
     /// settings are unusable.
     pub(crate) fn of(target: &Target, route: &Compiled<State>, gateway: &State) -> Option<Self> {
-        let mut dial = Self { http2: target.http2, tls: None, connect_timeout: route.part.policy.connect_timeout };
+        let mut dial = Self { http2: target.http2, tls: None, connect_timeout: route.connect_timeout };
         if let Some(index) = target.tls {
             let (config, hostname) = (route.state.tls.backend(index)?, &route.part.backend_tls.get(index)?.hostname);
             let name = if hostname.is_empty() { None } else { Some(ServerName::try_from(hostname.clone()).ok()?) };

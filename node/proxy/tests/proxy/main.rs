@@ -1,21 +1,27 @@
 //! Real proxy processes, with clients and backends on the loopback interface. Needs root.
 #![allow(clippy::unwrap_used)]
 
+mod limits;
 mod peers;
 mod policy;
 mod process;
 mod protocols;
+mod transport;
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use futures::future::LocalBoxFuture;
 use libtest_mimic::{Arguments, Trial};
+use nix::sys::resource::{Resource, setrlimit};
 use serde_json::{Value, from_value, json};
 use skep_ingress_annotations::Annotations;
 use skep_proxy::{Input, Options, Process};
 
 use self::peers::{Client, WITHIN};
+
+/// The open files of each proxy, from which its other limits follow.
+const FILES_MAX: u64 = 1_024;
 
 /// A proxy with one port. It is killed with this value.
 struct Proxy {
@@ -35,9 +41,19 @@ macro_rules! tests {
 
 fn main() -> ExitCode {
     if skep_proxy::is_server(&std::env::args_os().next().unwrap_or_default()) {
+        setrlimit(Resource::RLIMIT_NOFILE, FILES_MAX, FILES_MAX).unwrap();
         return skep_proxy::server_main();
     }
+    let _raised = skep_https::within_file_limit(usize::MAX, 1);
     let tests = tests![
+        limits::a_connection_beyond_the_limit_evicts_an_idle_one,
+        limits::no_source_route_or_namespace_takes_all_requests,
+        limits::a_buffered_body_has_a_length_and_can_be_sent_again,
+        limits::a_namespace_has_a_budget_for_bodies,
+        transport::no_tenant_replaces_the_default_certificate_of_another,
+        transport::a_host_is_passed_through_for_its_source_ranges,
+        transport::a_reset_response_is_complete_only_after_its_end,
+        process::a_proxy_that_hangs_is_killed,
         process::every_thread_is_confined,
         process::no_request_is_lost_when_proxies_take_over,
         process::requests_are_counted_and_logged,

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::{Value, from_value, json};
 use skep_proxy::{Input, Process, USER};
 
@@ -76,6 +78,24 @@ pub(crate) async fn no_request_is_lost_when_proxies_take_over() {
     until(async || std::fs::read_link(&first).is_err()).await;
     skep_proxy::stop(proxy.dir.path()).unwrap();
     assert_eq!(proxy.process.exited().await.to_string(), "exit status: 0");
+}
+
+pub(crate) async fn a_proxy_that_hangs_is_killed() {
+    let (mut replaced, mut stopped) = (Proxy::start(json!({})).await, Proxy::start(json!({})).await);
+    let report = replaced.process.sync(Default::default()).await.unwrap().report;
+    for id in [&replaced, &stopped].map(|proxy| proxy.process.id().unwrap()) {
+        kill(Pid::from_raw(id.cast_signed()), Signal::SIGSTOP).unwrap();
+        until(async || read_to_string(format!("/proc/{id}/status")).unwrap().contains("State:\tT")).await;
+    }
+    let dir = stopped.options.dir.clone();
+    tokio::task::spawn_blocking(move || skep_proxy::stop(&dir));
+    let mut next = Process::start(&replaced.options).await.unwrap();
+    next.apply(Input::Part("gateway-1".to_owned(), from_value(replaced.gateway.clone()).unwrap())).await.unwrap();
+    assert_eq!(next.sync(report.clone()).await.unwrap().report, report, "Services still lead to this port");
+    assert_has(&replaced.get("/", "").await, &["404"]);
+    for proxy in [&mut replaced, &mut stopped] {
+        assert_has(&proxy.process.exited().await.to_string(), &["SIGKILL"]);
+    }
 }
 
 pub(crate) async fn requests_are_counted_and_logged() {

@@ -180,10 +180,10 @@ pub(crate) async fn only_trusted_proxies_name_the_client() {
     }
 }
 
-struct Ca(CertifiedIssuer<'static, KeyPair>);
+pub(crate) struct Ca(pub(crate) CertifiedIssuer<'static, KeyPair>);
 
 impl Ca {
-    fn new(name: &str) -> Self {
+    pub(crate) fn new(name: &str) -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
@@ -191,13 +191,13 @@ impl Ca {
     }
 
     /// The certificate and the key, in PEM.
-    fn issue(&self, name: &str) -> [String; 2] {
+    pub(crate) fn issue(&self, name: &str) -> [String; 2] {
         let (mut params, key) = (CertificateParams::new([name.to_owned()]).unwrap(), KeyPair::generate().unwrap());
         params.distinguished_name.push(DnType::CommonName, name);
         [params.signed_by(&key, &self.0).unwrap().pem(), key.serialize_pem()]
     }
 
-    fn identity(&self, name: &str) -> Arc<SingleCertAndKey> {
+    pub(crate) fn identity(&self, name: &str) -> Arc<SingleCertAndKey> {
         let [chain, key] = self.issue(name);
         Arc::new(certified_key(&chain, &key).unwrap().into())
     }

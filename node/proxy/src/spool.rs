@@ -1,0 +1,239 @@
+//! Request bodies that are read before a backend gets them (ADR 339).
+//!
+//! A body is in a file without a name, except for its last piece. So a short one needs no file, and
+//! no file outlives its request or the process.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use skep_fair::{FairPool, PoolLimits};
+use skep_https::within_file_limit;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::confine::BODY_DIR;
+use crate::state::lock;
+
+/// The part of a buffered request body that an ingress proxy keeps in memory. A longer body goes to
+/// a file.
+#[doc(alias = "limit")]
+const MEMORY_BYTES_MAX: usize = 64 << 10;
+/// Buffered request bodies on the disk of an ingress proxy, or less if under a sixth of the disk
+/// would stay free. A namespace gets half of what the others leave. Beyond that, a body with a
+/// length is streamed, and one without gets 503, or 413 if it could never fit.
+#[doc(alias = "limit")]
+const DISK_BYTES_MAX: u64 = 32 << 30;
+/// The room on a disk that is nearly full, and at most an eighth of its free space.
+const DISK_BYTES_MIN: u64 = 256 << 20;
+/// Files with request bodies in an ingress proxy, and at most 1/8 of the limit of open files.
+/// Namespaces share them like the bytes.
+#[doc(alias = "limit")]
+const FILES_MAX: usize = 16_384;
+/// Each waiter is a request in progress, which have their own limit.
+const THREADS: PoolLimits = PoolLimits { permits: 16, tenant_permits: 4, tenant_waiters: usize::MAX };
+
+/// Bytes and files.
+type Amount = [u64; 2];
+
+/// The room for all bodies.
+pub(crate) struct Spools {
+    usage: Mutex<Usage>,
+    files_max: u64,
+    threads: FairPool,
+}
+
+#[derive(Default)]
+struct Usage {
+    total: Amount,
+    /// Only those that have a file.
+    namespaces: HashMap<Arc<str>, Amount>,
+}
+
+/// One body, or its start.
+pub(crate) struct Spool {
+    spools: &'static Spools,
+    namespace: Arc<str>,
+    /// Whether the body can be streamed instead. Then it leaves room for those that cannot.
+    is_optional: bool,
+    /// Only blocking threads lock it.
+    stored: Option<Arc<Mutex<Stored>>>,
+    stored_len: u64,
+    /// The bytes after those in the file.
+    tail: Vec<u8>,
+    /// With its offset.
+    reading: Option<(u64, BoxFuture<'static, io::Result<Vec<u8>>>)>,
+}
+
+/// A file, and its share of the room until it is dropped.
+struct Stored {
+    spools: &'static Spools,
+    namespace: Arc<str>,
+    file: Option<File>,
+    held: Amount,
+}
+
+/// Why a spool takes no more.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Full {
+    #[error("the request body is too large to be buffered")]
+    Size,
+    #[error("too many request bodies are being buffered")]
+    Budget,
+    #[error("failed to buffer the request body")]
+    Disk(#[from] io::Error),
+}
+
+impl Spools {
+    pub(crate) fn new() -> Self {
+        let files_max = within_file_limit(FILES_MAX, 8) as u64;
+        Self { usage: Mutex::default(), files_max, threads: FairPool::new(THREADS) }
+    }
+
+    pub(crate) fn start(&'static self, namespace: &str, is_optional: bool) -> Spool {
+        let (stored, stored_len, tail, reading) = Default::default();
+        Spool { spools: self, namespace: namespace.into(), is_optional, stored, stored_len, tail, reading }
+    }
+}
+
+impl Spool {
+    pub(crate) fn len(&self) -> u64 {
+        self.stored_len + self.tail.len() as u64
+    }
+
+    /// Appends `data`, also if it then fails.
+    pub(crate) async fn push(&mut self, data: Bytes) -> Result<(), Full> {
+        self.tail.extend_from_slice(&{ data });
+        if self.tail.len() > MEMORY_BYTES_MAX {
+            let (bytes, offset, is_optional) = (self.tail.clone(), self.stored_len, self.is_optional);
+            self.on_thread(move |stored| stored.write(&bytes, offset, is_optional)).await?;
+            self.stored_len += std::mem::take(&mut self.tail).len() as u64;
+        }
+        Ok(())
+    }
+
+    /// The piece at `offset`, which is 0 or the end of another piece.
+    pub(crate) fn poll_read(&mut self, offset: u64, cx: &mut Context<'_>) -> Poll<io::Result<Bytes>> {
+        if offset >= self.stored_len {
+            return Poll::Ready(Ok(Bytes::copy_from_slice(&self.tail)));
+        }
+        let len = (self.stored_len - offset).min(MEMORY_BYTES_MAX as u64) as usize;
+        let read = move |stored: &mut Stored| {
+            let (file, mut bytes) = (stored.file.as_ref().ok_or(io::ErrorKind::NotFound)?, vec![0; len]);
+            file.read_exact_at(&mut bytes, offset).map(|()| bytes)
+        };
+        let reading =
+            self.reading.take().filter(|(at, _)| *at == offset).unwrap_or_else(|| (offset, self.on_thread(read)));
+        let bytes = ready!(self.reading.insert(reading).1.as_mut().poll(cx));
+        self.reading = None;
+        Poll::Ready(bytes.map(Bytes::from))
+    }
+
+    /// Runs file I/O when it is the namespace's turn.
+    fn on_thread<T: Send + 'static, E: From<io::Error> + Send + 'static>(
+        &mut self,
+        work: impl FnOnce(&mut Stored) -> Result<T, E> + Send + 'static,
+    ) -> BoxFuture<'static, Result<T, E>> {
+        let (spools, namespace) = (self.spools, Arc::clone(&self.namespace));
+        let empty = || Stored { spools, namespace: Arc::clone(&namespace), file: None, held: [0; 2] };
+        let stored = Arc::clone(self.stored.get_or_insert_with(|| Arc::new(Mutex::new(empty()))));
+        // A task, because a future that its connection stops polling would keep its permit.
+        let task = tokio::spawn(async move {
+            let permit = spools.threads.acquire(&namespace).await.map_err(io::Error::other)?;
+            let run = move || {
+                let _permit = permit;
+                work(&mut lock(&stored))
+            };
+            tokio::task::spawn_blocking(run).await.map_err(io::Error::other)?
+        });
+        let task = AbortOnDropHandle::new(task);
+        Box::pin(async { task.await.map_err(io::Error::other)? })
+    }
+}
+
+impl Drop for Spool {
+    fn drop(&mut self) {
+        // Closing a large file takes a while.
+        if let Some((stored, runtime)) = self.stored.take().zip(tokio::runtime::Handle::try_current().ok()) {
+            runtime.spawn_blocking(move || drop(stored));
+        }
+    }
+}
+
+impl Stored {
+    fn write(&mut self, bytes: &[u8], offset: u64, is_optional: bool) -> Result<(), Full> {
+        let disk = rustix::fs::statvfs(BODY_DIR).map_err(io::Error::from)?;
+        let [used, free] = [disk.f_blocks.saturating_sub(disk.f_bfree), disk.f_bavail].map(|it| it * disk.f_frsize);
+        let more = [bytes.len() as u64, u64::from(self.held[1] == 0)];
+        {
+            let mut usage = lock(&self.spools.usage);
+            let max = [room(used + free, free + usage.total[0]), self.spools.files_max];
+            if !usage.take(&self.namespace, more, max, if is_optional { 4 } else { 2 }) {
+                return Err(if offset + more[0] > max[0] / 2 { Full::Size } else { Full::Budget });
+            }
+        }
+        self.held = [0, 1].map(|it| self.held[it] + more[it]);
+        let file = self.file.take().map_or_else(|| tempfile::tempfile_in(BODY_DIR), Ok)?;
+        Ok(self.file.insert(file).write_all_at(bytes, offset)?)
+    }
+}
+
+impl Drop for Stored {
+    fn drop(&mut self) {
+        self.file = None;
+        lock(&self.spools.usage).release(&self.namespace, self.held);
+    }
+}
+
+/// The bytes for all bodies, on a disk that has `free` bytes without them. By default, the kubelet
+/// evicts pods when less than 15% is free.
+fn room(size: u64, free: u64) -> u64 {
+    free.saturating_sub(size / 6).clamp(DISK_BYTES_MIN.min(free / 8), DISK_BYTES_MAX)
+}
+
+impl Usage {
+    /// Takes `more`, if the namespace then has at most `1 / divisor` of what the others leave.
+    fn take(&mut self, namespace: &Arc<str>, more: Amount, max: Amount, divisor: u64) -> bool {
+        let own = self.namespaces.get(namespace).copied().unwrap_or_default();
+        let share = |it: usize| max[it].saturating_sub(self.total[it] - own[it]) / divisor;
+        let fits = (0..2).all(|it| more[it] == 0 || own[it] + more[it] <= share(it));
+        if fits {
+            self.total = [0, 1].map(|it| self.total[it] + more[it]);
+            self.namespaces.insert(Arc::clone(namespace), [0, 1].map(|it| own[it] + more[it]));
+        }
+        fits
+    }
+
+    fn release(&mut self, namespace: &str, held: Amount) {
+        let Some(own) = self.namespaces.get_mut(namespace) else { return };
+        [*own, self.total] = [*own, self.total].map(|amount| [0, 1].map(|it| amount[it] - held[it]));
+        if *own == [0; 2] {
+            self.namespaces.remove(namespace);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_namespace_gets_half_of_what_the_others_leave() {
+        for max in [[64, 1_000], [1_000, 64]] {
+            let mut usage = Usage::default();
+            let fill = |name: &str| (0..100).filter(|_| usage.take(&name.into(), [1, 1], max, 2)).count();
+            assert_eq!(["a", "b", "a"].map(fill), [32, 16, 0]);
+            usage.release("a", [32; 2]);
+            assert_eq!((usage.total, usage.namespaces.len()), ([16; 2], 1));
+        }
+    }
+
+    #[test]
+    fn bodies_leave_a_sixth_of_the_disk_free() {
+        assert_eq!([50, 12, 9, 1].map(|free: u64| room(60 << 30, free << 30) >> 20), [32_768, 2_048, 256, 128]);
+    }
+}
