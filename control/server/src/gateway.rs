@@ -12,6 +12,7 @@ use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use skep_codec::from_value;
 use skep_controllers::GATEWAY_CONTROLLER;
+use skep_ingress_annotations::HSTS;
 
 use self::definitions::GROUP;
 use crate::definition::define;
@@ -35,8 +36,10 @@ pub(crate) async fn publish(client: Client) {
 }
 
 async fn create_missing(client: Client) -> Result<()> {
+    // Only a new cluster gets HSTS, because browsers remember it.
+    let annotations = json!({"ingressclass.kubernetes.io/is-default-class": "true", HSTS.0: HSTS.1});
     let mut class: IngressClass = from_value(json!({
-        "metadata": {"name": CLASS, "annotations": {"ingressclass.kubernetes.io/is-default-class": "true"}},
+        "metadata": {"name": CLASS, "annotations": annotations},
         "spec": {"controller": GATEWAY_CONTROLLER},
     }))?;
     let classes = Api::<IngressClass>::all(client.clone());

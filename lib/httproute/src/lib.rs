@@ -23,6 +23,7 @@ mod matched;
 mod matcher;
 mod part;
 mod path;
+mod rewrite;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -32,11 +33,11 @@ pub use closed::PART_ENTRIES_MAX;
 pub use compiled::Compiled;
 pub use filter::{Filter, Origin};
 pub use hostname::intersects;
-pub use matched::{CanaryChoice, Matched, cookie};
+pub use matched::{CanaryChoice, Matched};
 pub use matcher::{Match, ValueMatch, compile_budget};
 pub use part::{
     Backend, BackendTls, Certificate, ClientValidation, Frontend, Listener, Mirror, Mode, NAMESPACE, PART_KEY,
     PROXY_ANNOTATION, PROXY_PORTS, Part, REPORT_ANNOTATION, Report, Route, Rule, Socket, Target,
 };
-pub use path::normalize;
+pub use path::{is_resolved, normalize};
 pub use table::{MATCH_STEPS_MAX, Open, Table, Unrouted};

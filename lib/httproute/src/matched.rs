@@ -3,18 +3,17 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use http::header::COOKIE;
 use http::request::Parts;
-use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderValue, Response, StatusCode};
-use skep_ingress_annotations::Policy;
+use http::{HeaderMap, HeaderValue, Response};
+use skep_ingress_annotations::{Policy, Variables, cookie};
 use skep_regex::{Budget, Exhausted};
 
 use crate::compiled::{Compiled, Entry};
 use crate::filter::{Filter, Origin};
 use crate::matcher::Request;
 use crate::part::{Backend, Rule, Target};
-use crate::path::{normalize, prefix_len_in};
+use crate::path::prefix_len_in;
+use crate::rewrite;
 
 // Fractions of 2^64 for the golden ratio and the roots of 2 and 3. The multiples of each are spread
 // evenly, also over a few requests, and independently of the others.
@@ -28,8 +27,8 @@ pub struct Matched<T> {
     canary: Option<Entry<T>>,
     /// Whether the canary's pattern matches its header.
     has_canary_header: bool,
-    /// The policy's `rewrite_target`, with the groups of the path.
-    rewritten: Option<String>,
+    /// The groups of the path, if the policy rewrites it.
+    groups: Option<Vec<String>>,
     /// The number of earlier requests of the rule.
     turn: u64,
     backend: Option<usize>,
@@ -42,13 +41,6 @@ pub enum CanaryChoice {
     Forced(bool),
     /// The weight says so. Session affinity may overrule it.
     Weighted(bool),
-}
-
-/// The value of a request's cookie.
-#[must_use]
-pub fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
-    let mut pairs = headers.get_all(COOKIE).iter().flat_map(|list| list.as_bytes().split(|byte| *byte == b';'));
-    pairs.find_map(|pair| pair.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="))
 }
 
 /// A number below `total`.
@@ -71,9 +63,9 @@ impl<T> Matched<T> {
         let has_canary_header = has_header.unwrap_or(Ok(false))?;
         // A default backend has no path to rewrite.
         let rewrites = !entry.rule().is_exempt && !entry.rule().matches.is_empty();
-        let template = entry.compiled.part.policy.rewrite_target.as_ref().filter(|_| rewrites);
-        let rewritten = template.map(|it| entry.matcher().expand(&request.path, it, budget)).transpose()?;
-        Ok(Self { canary: canary.cloned(), has_canary_header, rewritten, ..Self::new(entry.clone()) })
+        let template = entry.compiled.part.policy.rewrite_of(entry.path()).filter(|_| rewrites);
+        let groups = template.map(|_| entry.matcher().groups(&request.path, budget)).transpose()?;
+        Ok(Self { canary: canary.cloned(), has_canary_header, groups, ..Self::new(entry.clone()) })
     }
 
     pub(crate) fn new(entry: Entry<T>) -> Self {
@@ -84,7 +76,7 @@ impl<T> Matched<T> {
             passed += weight;
             point < passed
         });
-        Self { entry, canary: None, has_canary_header: false, rewritten: None, turn, backend }
+        Self { entry, canary: None, has_canary_header: false, groups: None, turn, backend }
     }
 
     /// The part that has the rule.
@@ -137,11 +129,14 @@ impl<T> Matched<T> {
         Some((target.target.as_ref()?, &entry.compiled, choice))
     }
 
+    /// Applies the policy's `rewrite_target`. Returns a response if the request is not forwarded.
+    pub fn rewrite(&self, request: &mut Parts, variables: &Variables<'_>) -> Option<Response<()>> {
+        let groups = self.groups.as_ref()?;
+        rewrite::apply(self.policy()?, groups, request, variables)
+    }
+
     /// Applies the filters to a request. Returns a response if the request is not forwarded.
     pub fn filter_request(&self, request: &mut Parts, origin: Origin<'_>) -> Option<Response<()>> {
-        if self.rewritten.clone().is_some_and(|target| Self::rewrite(request, target).is_none()) {
-            return Response::builder().status(StatusCode::BAD_REQUEST).body(()).ok();
-        }
         self.filters().next()?;
         let prefix_len = prefix_len_in(request.uri.path(), self.entry.matcher().prefix_len());
         self.filters().find_map(|filter| filter.on_request(request, origin, prefix_len))
@@ -150,23 +145,6 @@ impl<T> Matched<T> {
     /// Applies the filters to the response headers. `origin` is the request's `Origin` header.
     pub fn filter_response(&self, headers: &mut HeaderMap, origin: Option<&HeaderValue>) {
         self.filters().for_each(|filter| filter.on_response(headers, origin));
-    }
-
-    /// `None` if the result is not a path, or would leave the template's directory.
-    fn rewrite(request: &mut Parts, mut target: String) -> Option<()> {
-        if !target.starts_with('/') {
-            target.insert(0, '/');
-        }
-        let path = target.split('?').next()?;
-        normalize(path).filter(|normal| normal == path)?;
-        // As in nginx, a final `?` drops the query.
-        if target.ends_with('?') {
-            target.pop();
-        } else if let Some(query) = request.uri.query() {
-            target.extend([if target.contains('?') { "&" } else { "?" }, query]);
-        }
-        request.uri = target.parse::<PathAndQuery>().ok()?.into();
-        Some(())
     }
 
     fn backend(&self) -> Option<&Backend> {

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use http::request::Parts;
 use http::{HeaderName, Method};
 use serde::{Deserialize, Serialize};
-use skep_ingress_annotations::Annotations;
+use skep_ingress_annotations::{Annotations, is_pattern};
 use skep_regex::{Anchor, Budget, Exhausted, Options, Regex};
 
 use crate::closed::literal_start;
@@ -122,7 +122,8 @@ impl Match {
         annotations: &Annotations,
         budget: &mut Budget,
     ) -> Result<Self, String> {
-        let one = Self::of_ingress_unchecked(path, path_type, annotations.use_regex, annotations.restricts());
+        let restricts = annotations.restricts();
+        let one = Self::of_ingress_unchecked(path, path_type, annotations.is_regex(path, restricts), restricts);
         Matcher::new(&one, budget).map(|_| one)
     }
 
@@ -132,8 +133,8 @@ impl Match {
         // A restriction must cover all that it may in ingress-nginx, where `use-regex` of one
         // Ingress applies to the whole host.
         let kind = match path_type {
-            "Exact" => "Exact",
-            _ if use_regex || (restricts && path.contains(['*', '(', '[', '|', '+', '?', '$'])) => PREFIX_REGEX,
+            "Exact" if !(use_regex && is_pattern(path)) => "Exact",
+            _ if use_regex || (restricts && is_pattern(path)) => PREFIX_REGEX,
             "ImplementationSpecific" if restricts => STRING_PREFIX,
             _ => "PathPrefix",
         };
@@ -323,17 +324,12 @@ impl Matcher {
         }
     }
 
-    /// Replaces `$1` to `$9` by the groups of a matching path.
-    pub(crate) fn expand(&self, path: &str, template: &str, budget: &mut Budget) -> Result<String, Exhausted> {
+    /// The groups of a matching path, by their numbers.
+    pub(crate) fn groups(&self, path: &str, budget: &mut Budget) -> Result<Vec<String>, Exhausted> {
         let groups = if let Pattern::PrefixRegex(regex, _) = &self.path { regex.groups(path, budget)? } else { None };
-        let mut pieces = template.split('$');
-        let mut text = pieces.next().unwrap_or_default().to_owned();
-        for (digit, rest) in pieces.filter_map(|piece| piece.split_at_checked(1)) {
-            let group =
-                groups.as_ref().zip(digit.parse::<usize>().ok()).and_then(|(groups, number)| groups.get(number));
-            text.extend([group.copied().unwrap_or_default(), rest]);
-        }
-        budget.spend(text.len() / BYTES_PER_STEP).map(|()| text)
+        // A template has at most as many variables as there are groups.
+        budget.spend(groups.map_or(0, |all| all.len() * path.len() / BYTES_PER_STEP))?;
+        Ok(groups.into_iter().flatten().map(str::to_owned).collect())
     }
 
     /// The length of the matched path prefix.

@@ -39,6 +39,11 @@ pub struct Socket {
     pub port: u16,
 }
 
+impl Socket {
+    /// The `gateway` of all Ingresses.
+    pub const INGRESSES: &str = "ingresses";
+}
+
 impl fmt::Display for Socket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.gateway, self.port)

@@ -37,6 +37,12 @@ pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
     Some(format!("/{}", segments.join("/")).into())
 }
 
+/// Whether [`normalize`] accepts a path, and changes only its escapes.
+#[must_use]
+pub fn is_resolved(path: &str) -> bool {
+    normalize(path).is_some_and(|normal| percent_decode_str(&normal).eq(percent_decode_str(path)))
+}
+
 /// The form in which paths are compared, as in nginx: also without escapes of `/` and of other
 /// characters that a path may have, and without repeated slashes. A backend that decodes more than
 /// the proxy thus never gets a path that belongs to another rule. `path` is normalized.

@@ -253,7 +253,7 @@ fn regular_expressions_of_ingresses_rank_by_length_and_rewrite() {
     let rewritten = |target: &str| {
         let mut request = request(&format!("GET {target}"));
         let (_, matched) = table.route(&socket(), None, "h", &request, MATCH_STEPS_MAX).unwrap();
-        let answer = matched.filter_request(&mut request, Origin { scheme: "http", host: "h", port: 80 });
+        let answer = matched.rewrite(&mut request, &Default::default());
         answer.map_or_else(|| request.uri.to_string(), |answer| answer.status().as_str().to_owned())
     };
     assert_eq!(["/api/a%3Fb?c", "/api", "/api../x"].map(rewritten), ["/public/a%3Fb?c", "/public/", "400"]);

@@ -6,7 +6,8 @@ use std::fmt;
 use http::uri::Authority;
 use serde::{Deserialize, Serialize};
 
-use crate::value::{Parsed, text};
+use crate::value::Parsed;
+use crate::variables::{template, with_variables};
 
 /// The cost of a bcrypt hash for basic authentication. With a higher one, the Ingress is not
 /// served.
@@ -44,29 +45,16 @@ pub struct ExternalAuth {
     pub host: Option<String>,
     /// The server's port.
     pub port: u16,
-    /// The path and the query, with [`Variables`].
+    /// The path and the query, with variables.
     pub target: String,
     /// `GET` if empty.
     pub method: String,
     /// The server's response headers that the backend gets.
     pub response_headers: Vec<String>,
-    /// The URL to which a status of 401 redirects, with [`Variables`].
+    /// The URL to which a status of 401 redirects, with variables.
     pub sign_in: Option<String>,
-    /// The value of `X-Auth-Request-Redirect`, with [`Variables`].
+    /// The value of `X-Auth-Request-Redirect`, with variables.
     pub request_redirect: Option<String>,
-}
-
-/// The variables of nginx that URLs may have.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Variables<'a> {
-    /// `$scheme`
-    pub scheme: &'a str,
-    /// `$host`
-    pub host: &'a str,
-    /// `$http_host`, which may have a port.
-    pub authority: &'a str,
-    /// `$request_uri`
-    pub target: &'a str,
 }
 
 impl fmt::Debug for BasicAuth {
@@ -123,7 +111,7 @@ impl ExternalAuth {
     pub(crate) fn of_url(url: &str) -> Parsed<Self> {
         let invalid = || "must be an http or https URL".to_owned();
         let (scheme, rest) = url.split_once("://").filter(|it| matches!(it.0, "http" | "https")).ok_or_else(invalid)?;
-        let (authority, target) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
         // Only the host may be a variable.
         let is_variable = authority.split(':').next().is_some_and(|host| matches!(host, "$host" | "$http_host"));
         let parsed = authority.parse::<Authority>().ok().filter(|_| !authority.contains('@')).ok_or_else(invalid)?;
@@ -131,12 +119,18 @@ impl ExternalAuth {
         if (!is_variable && authority.contains('$')) || (has_port && parsed.port_u16().is_none()) {
             return Err(invalid());
         }
+        // Otherwise a client could choose the path of the server that decides about it.
+        let is_safe = |name: &str| {
+            ["scheme", "host", "request_uri", "request_method"].contains(&name)
+                || ["pass_access_scheme", "http_host", "best_http_host", "escaped_request_uri"].contains(&name)
+        };
+        with_variables(target.split('?').next().unwrap_or_default(), is_safe)?;
         let tls = scheme == "https";
         Ok(Self {
             tls,
             host: (!is_variable).then(|| parsed.host().to_ascii_lowercase()),
             port: parsed.port_u16().unwrap_or(if tls { 443 } else { 80 }),
-            target: template(if target.is_empty() { "/" } else { target })?,
+            target: template(&format!("/{}", target.strip_prefix('/').unwrap_or(target)))?,
             ..Self::default()
         })
     }
@@ -160,39 +154,5 @@ impl ExternalAuth {
             [name, namespace, "svc", ..] => Some((name, namespace)),
             _ => None,
         }
-    }
-}
-
-/// Text with known [`Variables`].
-pub(crate) fn template(value: &str) -> Parsed<String> {
-    let known = "must have no spaces, and at most 8 of the variables $scheme, $host, $http_host, $request_uri and \
-                 $escaped_request_uri";
-    let is_small = value.matches('$').count() <= 8 && !value.contains(' ');
-    Variables::default().expand(value).filter(|_| is_small).ok_or_else(|| known.to_owned()).and_then(|_| text(value))
-}
-
-impl Variables<'_> {
-    /// Replaces the variables. `None` if one is unknown.
-    #[must_use]
-    pub fn expand(&self, template: &str) -> Option<String> {
-        let mut pieces = template.split('$');
-        let mut text = pieces.next()?.to_owned();
-        for piece in pieces {
-            let end = piece.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(piece.len());
-            let (name, rest) = piece.split_at(end);
-            match name {
-                "scheme" | "pass_access_scheme" => text.push_str(self.scheme),
-                "host" => text.push_str(self.host),
-                "http_host" | "best_http_host" => text.push_str(self.authority),
-                "request_uri" => text.push_str(self.target),
-                "escaped_request_uri" => self.target.bytes().for_each(|byte| match byte {
-                    byte if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => text.push(byte.into()),
-                    byte => text.push_str(&format!("%{byte:02X}")),
-                }),
-                _ => return None,
-            }
-            text.push_str(rest);
-        }
-        Some(text)
     }
 }

@@ -9,16 +9,23 @@
 #![forbid(unsafe_code)]
 
 mod auth;
+mod class;
 mod nginx;
 mod own;
 mod policy;
+mod rewrite;
+mod snippet;
 #[cfg(test)]
 mod tests;
 mod unserved;
 mod value;
+mod variables;
 
-pub use auth::{BasicAuth, ExternalAuth, Hash, Variables};
+pub use auth::{BasicAuth, ExternalAuth, Hash};
+pub use class::HSTS;
 pub use nginx::{Annotations, AuthSecret, BackendProtocol, Cors, Finding, Verdict};
 pub use own::Edge;
 pub use policy::{Affinity, Canary, HttpsRedirect, Limits, Policy};
+pub use rewrite::{ResponseRewrites, is_pattern, is_url};
 pub use value::header_pattern;
+pub use variables::{Variables, cookie, substitute};

@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::auth::{BasicAuth, ExternalAuth, template};
+use crate::auth::{BasicAuth, ExternalAuth};
 use crate::policy::{Affinity, Canary, HttpsRedirect, Limits, Policy};
+use crate::rewrite::{self, ResponseRewrites};
 use crate::unserved;
 use crate::value::{self, Parsed, boolean, items, literal, number, one_of, path, ranges, seconds, text, token, tokens};
+use crate::variables::{is_known, template, with_variables};
 
 pub(crate) const NGINX: &str = "nginx.ingress.kubernetes.io/";
 
@@ -17,11 +19,11 @@ pub(crate) const NGINX: &str = "nginx.ingress.kubernetes.io/";
 pub struct Annotations {
     /// Complete, except for the users of `auth_secret`.
     pub policy: Policy,
-    /// Whether paths are regular expressions.
+    /// `use-regex`; see [`Annotations::is_regex`].
     pub use_regex: bool,
     /// The protocol of all backends, if it is not plain HTTP.
     pub backend_protocol: BackendProtocol,
-    /// The `Host` header that backends get.
+    /// The `Host` header that backends get; see [`Annotations::upstream_host_of`].
     pub upstream_host: Option<String>,
     /// Cross-origin resource sharing.
     pub cors: Option<Cors>,
@@ -84,6 +86,8 @@ pub struct Finding {
 pub enum Verdict {
     /// The annotation is supported.
     Served,
+    /// It works only if a condition holds that `skep ingress check` cannot see.
+    Conditional,
     /// The Ingress is served without it.
     Ignored,
     /// The Ingress is not served.
@@ -117,8 +121,9 @@ impl Annotations {
         parsed.read_access(&mut reader);
         reader.if_invalid = Verdict::Ignored;
         parsed.read_forwarding(&mut reader);
+        parsed.read_headers(&mut reader);
         let finding = |(key, value): (&String, &String)| {
-            let unserved = || unserved::judge(key, value).map(|(verdict, detail)| (verdict, detail.to_owned()));
+            let unserved = || unserved::judge(key, value);
             let (verdict, detail) = reader.findings.remove(key).or_else(unserved)?;
             Some(Finding { annotation: key.clone(), verdict, detail })
         };
@@ -154,12 +159,30 @@ impl Annotations {
         policy.external_auth = reader.external_auth();
         policy.limits = reader.limits();
         policy.canary = reader.canary();
-        policy.rewrite_target = reader.get("rewrite-target", rewrite_target);
-        self.use_regex = reader.get("use-regex", boolean).unwrap_or_default() || policy.rewrite_target.is_some();
+        policy.rewrite_target = reader.get("rewrite-target", rewrite::target);
+        self.use_regex = reader.get("use-regex", boolean).unwrap_or_default();
         let [http, https, grpc, grpcs] = [(false, false), (false, true), (true, false), (true, true)]
             .map(|(http2, tls)| BackendProtocol { http2, tls });
         let protocols = [("HTTP", http), ("HTTPS", https), ("GRPC", grpc), ("GRPCS", grpcs)];
         self.backend_protocol = reader.get("backend-protocol", one_of(&protocols)).unwrap_or_default();
+    }
+
+    fn read_headers(&mut self, reader: &mut Reader<'_>) {
+        let policy = &mut self.policy;
+        policy.forwarded_prefix = reader.get("x-forwarded-prefix", |value| match policy.rewrite_target {
+            Some(_) => rewrite::with_groups(value),
+            None => Err(format!("needs {NGINX}rewrite-target")),
+        });
+        let from = reader.get("proxy-redirect-from", rewrite::location).flatten();
+        let rewrites = ResponseRewrites {
+            location: from.and_then(|from| Some((from, reader.get("proxy-redirect-to", rewrite::location)??))),
+            cookie_path: reader.get("proxy-cookie-path", rewrite::cookie_attribute).flatten(),
+            cookie_domain: reader.get("proxy-cookie-domain", rewrite::cookie_attribute).flatten(),
+        };
+        policy.response_rewrites = (rewrites != ResponseRewrites::default()).then(|| Box::new(rewrites));
+        for name in ["preserve-trailing-slash", "session-cookie-change-on-failure"] {
+            reader.get(name, |value| boolean(value)?.then_some(()).ok_or_else(|| "is always true".to_owned()));
+        }
     }
 
     fn read_forwarding(&mut self, reader: &mut Reader<'_>) {
@@ -181,7 +204,11 @@ impl Annotations {
         policy.send_timeout = reader.get("proxy-send-timeout", seconds);
         policy.read_timeout = reader.get("proxy-read-timeout", seconds);
         policy.affinity = reader.affinity();
-        self.upstream_host = reader.get("upstream-vhost", literal);
+        policy.hash_by = reader.get("upstream-hash-by", |value| match policy.affinity {
+            Some(_) => Err("the affinity cookie takes precedence".to_owned()),
+            None => with_variables(value, is_known),
+        });
+        self.upstream_host = reader.get("upstream-vhost", rewrite::upstream_host);
         self.cors = reader.cors();
         // The proxy always streams, with HTTP/1.1, to endpoints.
         let usual = [("proxy-buffering", "off"), ("proxy-request-buffering", "off"), ("proxy-http-version", "1.1")];
@@ -306,14 +333,4 @@ impl Reader<'_> {
         cors.allow_credentials &= cors.allow_origins.iter().all(|origin| origin != "*");
         Some(cors)
     }
-}
-
-fn rewrite_target(value: &str) -> Parsed<String> {
-    let groups: Vec<&str> = value.split('$').skip(1).collect();
-    let is_group = |piece: &&str| piece.starts_with(|c| matches!(c, '1'..='9'));
-    if groups.len() > 9 || !groups.iter().all(is_group) {
-        return Err("must have no variables of nginx except $1 to $9".to_owned());
-    }
-    // A group may bring the first slash.
-    if value.starts_with('$') { text(value) } else { path(value) }
 }

@@ -22,7 +22,11 @@ pub struct Edge {
     pub access_log: bool,
 }
 
-fn get<T: Default>(all: &BTreeMap<String, String>, name: &str, parse: impl Fn(&str) -> Parsed<T>) -> Parsed<T> {
+pub(crate) fn get<T: Default>(
+    all: &BTreeMap<String, String>,
+    name: &str,
+    parse: impl Fn(&str) -> Parsed<T>,
+) -> Parsed<T> {
     let parsed = all.get(&format!("{PREFIX}{name}")).map(|value| parse(value.trim())).transpose();
     parsed.map(Option::unwrap_or_default).map_err(|why| format!("metadata.annotations[{PREFIX}{name}]: {why}"))
 }

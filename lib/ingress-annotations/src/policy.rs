@@ -6,6 +6,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::{BasicAuth, ExternalAuth};
+use crate::rewrite::ResponseRewrites;
 
 /// The default does nothing.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -17,8 +18,23 @@ pub struct Policy {
     pub redirect: Option<(u16, String)>,
     /// The path to which requests for `/` are redirected.
     pub app_root: Option<String>,
-    /// The path that the backend gets, with `$1` to `$9` for the groups of the rule's path.
+    /// The path that the backend gets, or a URL to redirect to. It can have variables, and `$1` to
+    /// `$9` for the groups of the rule's path.
     pub rewrite_target: Option<String>,
+    /// The `X-Forwarded-Prefix` header of rewritten requests, with the same variables.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forwarded_prefix: Option<String>,
+    /// Changes to the headers of responses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub response_rewrites: Option<Box<ResponseRewrites>>,
+    /// The `Strict-Transport-Security` header of responses over TLS.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hsts: Option<String>,
+    /// Whether request headers with `_` in their names are removed.
+    pub drops_underscores: bool,
+    /// Text with variables. Requests for which it is equal go to the same endpoint.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hash_by: Option<String>,
     /// If not empty, other clients get 403.
     pub allowed: Vec<IpNet>,
     /// These clients get 403.
@@ -43,6 +59,14 @@ pub struct Policy {
     pub affinity: Option<Affinity>,
     /// If set, the rules only offer their backends to equal rules of the same namespace.
     pub canary: Option<Canary>,
+}
+
+impl Policy {
+    /// The `rewrite_target` for a rule's path. A target that equals the path rewrites nothing.
+    #[must_use]
+    pub fn rewrite_of(&self, path: &str) -> Option<&str> {
+        self.rewrite_target.as_deref().filter(|target| *target != if path.is_empty() { "/" } else { path })
+    }
 }
 
 /// When requests without TLS are redirected.

@@ -30,7 +30,14 @@ fn what_may_restrict_access_is_enforced_or_refused() {
         ("limit-rps", "many", Some(Refused)),
         ("backend-protocol", "FCGI", Some(Refused)),
         ("rewrite-target", "/$2", Some(Served)),
-        ("rewrite-target", "/$host", Some(Refused)),
+        ("rewrite-target", "https://$host/$1", Some(Served)),
+        ("rewrite-target", "/$name", Some(Refused)),
+        ("rewrite-target", "/../a", Some(Refused)),
+        ("rewrite-target", "/$1$2$3$4$5$6$7$8$9", Some(Served)),
+        ("rewrite-target", "/$1$2$3$4$5$6$7$8$9$1", Some(Refused)),
+        ("x-forwarded-prefix", "/a", Some(Ignored)),
+        ("upstream-hash-by", "${arg_id}-$cookie_a", Some(Served)),
+        ("upstream-hash-by", "$ssl_session_id", Some(Ignored)),
         ("proxy-body-size", "8M", Some(Served)),
         ("proxy-body-size", "8 MB", Some(Ignored)),
         ("proxy-buffer-size", "8k", Some(Ignored)),
@@ -55,14 +62,44 @@ fn defaults_are_those_of_ingress_nginx() {
         ("proxy-body-size", "0"),
         ("rewrite-target", "/"),
     ]));
+    assert_eq!(["/", "", "/a"].map(|path| parsed.is_regex(path, false)), [false, false, true]);
     let auth = parsed.policy.external_auth.unwrap();
     assert_eq!((auth.service(), auth.port, auth.target.as_str()), (Some(("oauth", "auth")), 4180, "/"));
-    let variables = Variables { scheme: "https", host: "a.test", authority: "a.test:8", target: "/b?c=d" };
-    let location = variables.expand(&auth.sign_in.unwrap()).unwrap();
+    let variables =
+        Variables { scheme: "https", host: "a.test", authority: "a.test:8", target: "/b?c=d", ..Variables::default() };
+    let location = variables.expand(&auth.sign_in.unwrap(), &http::HeaderMap::new()).unwrap();
     assert_eq!(location, "https://a.test/start?rd=https://a.test:8%2Fb%3Fc%3Dd");
-    assert_eq!((parsed.policy.body_bytes_max, parsed.use_regex), (None, true));
+    assert_eq!(parsed.policy.body_bytes_max, None);
     assert_eq!(parsed.policy.https_redirect, HttpsRedirect::WithCertificate);
     assert!(!parsed.cors.unwrap().allow_credentials, "not for every origin");
+}
+
+#[test]
+fn an_ingress_overrides_the_settings_of_its_class() {
+    let class = annotations(&[
+        ("ingress.skep.io/proxy-body-size", "1k"),
+        ("ingress.skep.io/proxy-read-timeout", "60"),
+        ("ingress.skep.io/hsts", "yes"),
+    ]);
+    let inherited = |own: &[(&str, &str)], class| {
+        let mut parsed = Annotations::parse(&annotations(own));
+        let errors = parsed.inherit(class).len();
+        (parsed.policy.body_bytes_max, parsed.policy.read_timeout.map(|it| it.as_secs()), parsed.policy.hsts, errors)
+    };
+    assert_eq!(inherited(&[], &class), (Some(1_024), Some(60), None, 1));
+    assert_eq!(inherited(&[("proxy-body-size", "0"), ("proxy-read-timeout", "5")], &class), (None, Some(5), None, 1));
+    assert_eq!(inherited(&[], &BTreeMap::new()), (None, None, None, 0));
+}
+
+#[test]
+fn a_refused_snippet_names_its_replacements() {
+    let snippet = "# it's large; really\nclient_max_body_size 0;\nlocation /a {\n\
+                   more_set_headers \"Strict-Transport-Security: max-age=1; preload\"; sub_filter a b; }";
+    let parsed = Annotations::parse(&annotations(&[("server-snippet", snippet)]));
+    let expected = "is not supported, and may restrict access; client_max_body_size: use proxy-body-size; \
+                    location: use another Ingress for that path; \
+                    more_set_headers: use ingress.skep.io/hsts on the IngressClass; sub_filter: no replacement";
+    assert_eq!((parsed.is_refused(), parsed.findings[0].detail.as_str()), (true, expected));
 }
 
 #[test]

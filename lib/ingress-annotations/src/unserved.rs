@@ -30,7 +30,7 @@ const HARMLESS: [&str; 6] = ["cors", "auth-cache", "auth-keepalive", "auth-alway
 
 /// The verdict on an annotation that nothing has read. `None` if it is not for an Ingress
 /// controller.
-pub(crate) fn judge(key: &str, value: &str) -> Option<(Verdict, &'static str)> {
+pub(crate) fn judge(key: &str, value: &str) -> Option<(Verdict, String)> {
     let is_off = ["", "false", "off", "none"].iter().any(|off| value.trim().eq_ignore_ascii_case(off));
     let name = OTHERS.iter().chain([&NGINX]).find_map(|prefix| key.strip_prefix(prefix));
     let restricts = match key {
@@ -42,7 +42,13 @@ pub(crate) fn judge(key: &str, value: &str) -> Option<(Verdict, &'static str)> {
             !is_off && has(&RESTRICTING) && !has(&HARMLESS)
         }
     };
-    Some(match name {
+    if restricts && name.is_some_and(|name| name.contains("snippet") && !name.contains("modsecurity")) {
+        return Some((Verdict::Refused, crate::snippet::advice(value)));
+    }
+    if let Some(advice) = key.strip_prefix(NGINX).and_then(advice).filter(|_| !restricts && !is_off) {
+        return Some((Verdict::Ignored, format!("ignored: {advice}")));
+    }
+    let (verdict, detail) = match name {
         _ if !restricts => (Verdict::Ignored, "ignored by Skep's ingress proxy"),
         Some(name) if name.contains("passthrough") => (Verdict::Refused, "is not supported; use a TLSRoute"),
         Some(name) if name.starts_with("auth-tls") => {
@@ -50,5 +56,24 @@ pub(crate) fn judge(key: &str, value: &str) -> Option<(Verdict, &'static str)> {
         }
         Some("proxy-ssl-verify") => (Verdict::Refused, "is not supported; use a BackendTLSPolicy"),
         _ => (Verdict::Refused, "is not supported, and may restrict access"),
+    };
+    Some((verdict, detail.to_owned()))
+}
+
+/// What to do about an ignored annotation of ingress-nginx.
+fn advice(name: &str) -> Option<&'static str> {
+    Some(match name {
+        "proxy-buffer-size" | "proxy-buffers-number" | "proxy-busy-buffers-size" => {
+            "not needed, as response headers can have 128 KiB"
+        }
+        "server-alias" => "the aliases get 404; add a rule for each",
+        "from-to-www-redirect" => "the other host gets 404; add an Ingress for it with permanent-redirect",
+        "custom-headers" => "the headers are not set; use an HTTPRoute with a ResponseHeaderModifier",
+        "custom-http-errors" | "default-backend" => "clients get the original error responses",
+        "upstream-hash-by-subset" | "upstream-hash-by-subset-size" => "each key has one endpoint",
+        "proxy-ssl-secret" | "proxy-ssl-name" | "proxy-ssl-server-name" => {
+            "the backend gets no server name and no client certificate; use a BackendTLSPolicy or a Gateway"
+        }
+        _ => return None,
     })
 }

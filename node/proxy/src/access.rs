@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use http::StatusCode;
-use http::header::{self, HeaderValue};
+use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
 use skep_httproute::Socket;
 use skep_ingress_annotations::{HttpsRedirect, Policy, Variables};
@@ -16,7 +16,7 @@ use crate::{basic_auth, external_auth};
 
 /// The checks that need no I/O. Returns whether the client's address is allowed, which with
 /// `satisfy_any` is enough, but not required.
-pub(crate) fn admit(routed: &Routed<'_>, exchange: &mut Exchange) -> Result<bool, Local> {
+pub(crate) fn admit(routed: &Routed<'_>, headers: &HeaderMap, exchange: &mut Exchange) -> Result<bool, Local> {
     let (route, client) = (&routed.matched.compiled().state.route, exchange.client);
     let mut is_allowed = false;
     if let Some(policy) = routed.matched.policy() {
@@ -35,9 +35,9 @@ pub(crate) fn admit(routed: &Routed<'_>, exchange: &mut Exchange) -> Result<bool
             retry_later(StatusCode::from_u16(policy.limits.status).unwrap_or(StatusCode::TOO_MANY_REQUESTS), None)
         })?;
         if let Some((status, location)) = &policy.redirect {
-            return Err(Local::redirect(*status, routed.original.expand(location)));
+            return Err(Local::redirect(*status, routed.original.expand(location, headers)));
         }
-        if let Some(root) = policy.app_root.as_ref().filter(|_| routed.original.target.split('?').next() == Some("/")) {
+        if let Some(root) = policy.app_root.as_ref().filter(|_| routed.original.path.bytes().all(|it| it == b'/')) {
             let Variables { scheme, authority, .. } = routed.original;
             return Err(Local::redirect(302, Some(format!("{scheme}://{authority}{root}"))));
         }
@@ -59,20 +59,28 @@ pub(crate) async fn authenticate(
     if let Some(auth) = &policy.external_auth {
         external_auth::remove_claims(auth, &mut head.headers);
     }
-    if policy.satisfy_any && is_allowed {
-        return Ok(Vec::new());
+    let granted = if policy.satisfy_any && is_allowed { None } else { check(routed, policy, head).await? };
+    // The password is for the Ingress, not for its backend.
+    if policy.basic_auth.is_some() {
+        head.headers.remove(header::AUTHORIZATION);
     }
+    let Some(auth) = &policy.external_auth else { return Ok(Vec::new()) };
+    Ok(external_auth::pass_on(auth, &granted.unwrap_or_default(), &mut head.headers))
+}
+
+/// Returns the response headers of the authentication server, if it was asked.
+async fn check(routed: &Routed<'_>, policy: &Policy, head: &Parts) -> Result<Option<HeaderMap>, Local> {
     if let Some(auth) = &policy.basic_auth {
         let route = routed.matched.compiled();
         match Box::pin(basic_auth::check(auth, route.part.namespace(), &route.state.passwords, &head.headers)).await {
-            Ok(()) if policy.satisfy_any => return Ok(Vec::new()),
+            Ok(()) if policy.satisfy_any => return Ok(None),
             Err(refusal) if !policy.satisfy_any || policy.external_auth.is_none() => return Err(refusal),
             _ => {}
         }
     }
     match &policy.external_auth {
-        Some(auth) => Box::pin(external_auth::check(auth, routed, head)).await,
-        None => Ok(Vec::new()),
+        Some(auth) => Box::pin(external_auth::check(auth, routed, head)).await.map(Some),
+        None => Ok(None),
     }
 }
 

@@ -55,7 +55,11 @@ impl Endpoints {
 }
 
 fn cookie(service: &str, address: SocketAddr) -> u64 {
-    let digest = ring::digest::digest(&ring::digest::SHA256, format!("{service} {address}").as_bytes());
+    hash(&format!("{service} {address}"))
+}
+
+fn hash(text: &str) -> u64 {
+    let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
     digest.as_ref().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
@@ -67,6 +71,17 @@ impl Group {
     /// The position of the endpoint with an affinity cookie.
     pub(crate) fn position(&self, cookie: u64) -> Option<usize> {
         self.all.binary_search_by_key(&cookie, |(cookie, _)| *cookie).ok()
+    }
+
+    /// The position of the endpoint for a key, which is the same in all proxies. With rendezvous
+    /// hashing, a change moves only the keys of the endpoints that come or go.
+    pub(crate) fn position_of_key(&self, key: &str) -> Option<usize> {
+        let key = hash(key);
+        let score = |cookie: u64| {
+            let mixed = (cookie ^ key).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+            (mixed ^ (mixed >> 31)).wrapping_mul(0x94D0_49BB_1331_11EB)
+        };
+        (0..self.all.len()).max_by_key(|index| score(self.all[*index].0))
     }
 
     pub(crate) fn cookie(&self, endpoint: SocketAddr) -> Option<u64> {

@@ -6,7 +6,7 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
 use skep_httproute::BackendTls;
-use skep_ingress_annotations::ExternalAuth;
+use skep_ingress_annotations::{ExternalAuth, Variables};
 
 use crate::download::Download;
 use crate::endpoints::Candidates;
@@ -28,26 +28,30 @@ const SENT_FROM: (&str, &str) = ("x-sent-from", "skep-ingress");
 pub(crate) fn remove_claims(auth: &ExternalAuth, headers: &mut HeaderMap) {
     let fold = |name: &str| name.replace('_', "-");
     let own: Vec<String> = auth.response_headers.iter().map(|name| fold(name)).collect();
-    headers::remove_if(headers, |name| own.contains(&fold(name.as_str())));
+    // The server needs the client's credentials, even if it replaces them.
+    let is_credential = |name: &HeaderName| name == header::AUTHORIZATION || name == header::COOKIE;
+    headers::remove_if(headers, |name| !is_credential(name) && own.contains(&fold(name.as_str())));
 }
 
-/// Adds the server's headers to an allowed request, and returns its cookies.
-pub(crate) async fn check(
-    auth: &ExternalAuth,
-    routed: &Routed<'_>,
-    head: &mut Parts,
-) -> Result<Vec<HeaderValue>, Local> {
+/// Replaces headers of an allowed request by those of the server, and returns its cookies.
+pub(crate) fn pass_on(auth: &ExternalAuth, granted: &HeaderMap, headers: &mut HeaderMap) -> Vec<HeaderValue> {
+    for name in auth.response_headers.iter().filter_map(|name| name.parse::<HeaderName>().ok()) {
+        headers.remove(&name);
+        headers.extend(granted.get_all(&name).iter().map(|value| (name.clone(), value.clone())));
+    }
+    granted.get_all(header::SET_COOKIE).iter().cloned().collect()
+}
+
+/// Returns the server's response headers if it allows the request.
+pub(crate) async fn check(auth: &ExternalAuth, routed: &Routed<'_>, head: &Parts) -> Result<HeaderMap, Local> {
     let asked = tokio::time::timeout(AUTH_TIMEOUT, ask(auth, routed, head)).await.ok().flatten();
     let (response, body) = asked.ok_or(StatusCode::INTERNAL_SERVER_ERROR)?.into_parts();
     tokio::spawn(tokio::time::timeout(DISCARD_TIMEOUT, body.discard()));
     let copies =
         |name: HeaderName| response.headers.get_all(&name).iter().map(move |value| (name.clone(), value.clone()));
     let mut refusal = match (response.status, &auth.sign_in) {
-        (status, _) if status.is_success() => {
-            head.headers.extend(auth.response_headers.iter().filter_map(|name| name.parse().ok()).flat_map(copies));
-            return Ok(copies(header::SET_COOKIE).map(|(_, value)| value).collect());
-        }
-        (StatusCode::UNAUTHORIZED, Some(url)) => Local::redirect(302, routed.original.expand(url)),
+        (status, _) if status.is_success() => return Ok(response.headers),
+        (StatusCode::UNAUTHORIZED, Some(url)) => Local::redirect(302, routed.original.expand(url, &head.headers)),
         (status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _) => status.into(),
         _ => return Err(StatusCode::INTERNAL_SERVER_ERROR.into()),
     };
@@ -56,7 +60,9 @@ pub(crate) async fn check(
 }
 
 async fn ask(auth: &ExternalAuth, routed: &Routed<'_>, request: &Parts) -> Option<Response<Download>> {
-    let (route, original) = (routed.matched.compiled(), &routed.original);
+    // The server has rules for paths too, and may not decode them.
+    let (route, original) = (routed.matched.compiled(), Variables { target: routed.normal_target, ..routed.original });
+    let expand = |template| original.expand(template, &request.headers);
     if request.headers.get(SENT_FROM.0).is_some_and(|sender| sender == SENT_FROM.1) {
         return None;
     }
@@ -77,11 +83,11 @@ async fn ask(auth: &ExternalAuth, routed: &Routed<'_>, request: &Parts) -> Optio
     // Some servers prefer these to the ones below.
     let others = ["x-forwarded-uri", "x-forwarded-method", "x-original-uri", "x-original-url", "x-original-method"];
     headers::remove_if(&mut headers, |name| others.contains(&name.as_str().replace('_', "-").as_str()));
-    let redirect = original.expand(auth.request_redirect.as_deref().unwrap_or("$request_uri"))?;
+    let redirect = expand(auth.request_redirect.as_deref().unwrap_or("$request_uri"))?;
     for (name, value) in [
         ("host", host),
         SENT_FROM,
-        ("x-original-url", &original.expand("$scheme://$http_host$request_uri")?),
+        ("x-original-url", &expand("$scheme://$http_host$request_uri")?),
         ("x-original-uri", original.target),
         ("x-original-method", request.method.as_str()),
         ("x-auth-request-redirect", &redirect),
@@ -89,7 +95,7 @@ async fn ask(auth: &ExternalAuth, routed: &Routed<'_>, request: &Parts) -> Optio
         headers.insert(name, value.try_into().ok()?);
     }
     let method = if auth.method.is_empty() { Method::GET } else { auth.method.parse().ok()? };
-    let head = Head { method, uri: original.expand(&auth.target)?.parse().ok()?, headers };
+    let head = Head { method, uri: expand(&auth.target)?.parse().ok()?, headers };
     let sent = routed.pool.send(&head, Upload::Empty, &endpoints, &dial).await;
     let (response, lease) =
         sent.inspect_err(|error| tracing::debug!(host, ?error, "authentication request failed")).ok()?;

@@ -14,13 +14,14 @@ use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use skep_fair::PoolLimits;
-use skep_httproute::{CanaryChoice, Compiled, Matched, Origin, Target, cookie};
-use skep_ingress_annotations::Variables;
+use skep_httproute::{CanaryChoice, Compiled, Matched, Origin, Socket, Target};
+use skep_ingress_annotations::{Variables, cookie};
 
 use crate::connection::Connection;
 use crate::download::{Download, Timer};
 use crate::endpoints::Group;
 use crate::exchange::Exchange;
+use crate::implicit::{self, Received};
 use crate::state::{Proxy, State};
 use crate::upload::Upload;
 use crate::upstream::{Dial, Head, Pool};
@@ -45,6 +46,10 @@ pub(crate) struct Routed<'a> {
     pub(crate) gateway: Arc<Compiled<State>>,
     /// The request as the client sent it, before any filter.
     pub(crate) original: Variables<'a>,
+    /// The normalized path and the query.
+    pub(crate) normal_target: &'a str,
+    /// The value of `upstream-hash-by`.
+    hash_key: Option<String>,
 }
 
 /// A response of the proxy itself.
@@ -113,6 +118,8 @@ async fn route(
     exchange: &mut Exchange,
     upgrade: &mut Option<[OnUpgrade; 2]>,
 ) -> Result<Response<Download>, Local> {
+    let is_ingress = exchange.connection.port.socket.gateway == Socket::INGRESSES;
+    let received = is_ingress.then(|| Received::of(head));
     let authority = headers::to_origin_form(head).ok_or(StatusCode::BAD_REQUEST)?;
     let (host, uri, connection) = (headers::host(&authority), head.uri.clone(), &exchange.connection);
     if headers::has_other_coding(&head.headers) {
@@ -133,29 +140,60 @@ async fn route(
     };
     exchange.client = sender.address;
     exchange.set_route(&matched.compiled().state.route);
-    let target = uri.path_and_query().map_or("/", |target| target.as_str());
-    let original = Variables { scheme: sender.scheme, host: &host, authority: authority.as_str(), target };
-    let routed = Routed { proxy, pool: &exchange.connection.port.worker.pool, matched, gateway, original };
-    let (is_head, origin) = (head.method == Method::HEAD, head.headers.get(header::ORIGIN).cloned());
-    let served = async {
-        let is_allowed = access::admit(&routed, exchange)?;
-        let own = Origin { scheme: sender.scheme, host: &host, port: sender.port };
-        if let Some(response) = routed.matched.filter_request(head, own) {
-            return Ok(response.map(|()| Download::default()));
-        }
-        let cookies = access::authenticate(&routed, head, is_allowed).await?;
-        let mut response = routed.forward(head, body, exchange, upgrade).await?;
-        for cookie in cookies {
-            response.headers_mut().append(header::SET_COOKIE, cookie);
-        }
-        Ok::<_, Local>(response)
+    let restored = received.map(|received| {
+        received.restore(head, sender.scheme, matched.policy());
+        head.uri.clone()
+    });
+    let [target, normal_target] =
+        [restored.as_ref().unwrap_or(&uri), &uri].map(|uri| uri.path_and_query().map_or("/", |it| it.as_str()));
+    let method = head.method.clone();
+    let original = Variables {
+        method: method.as_str(),
+        scheme: sender.scheme,
+        host: &host,
+        authority: authority.as_str(),
+        port: sender.port,
+        target,
+        path: uri.path(),
+        client: Some(sender.address),
     };
+    let hash_key = matched.policy().and_then(|policy| original.expand(policy.hash_by.as_ref()?, &head.headers));
+    let pool = &exchange.connection.port.worker.pool;
+    let routed = Routed { proxy, pool, matched, gateway, original, normal_target, hash_key };
+    let (is_head, origin) = (head.method == Method::HEAD, head.headers.get(header::ORIGIN).cloned());
+    let own = Origin { scheme: sender.scheme, host: &host, port: sender.port };
+    let served = routed.serve(head, body, own, exchange, upgrade);
     let mut response = served.await.unwrap_or_else(|local| local.into_response(is_head));
     routed.matched.filter_response(response.headers_mut(), origin.as_ref());
+    if is_ingress {
+        let has_tls = exchange.connection.server_name.is_some();
+        implicit::finish(response.headers_mut(), routed.matched.policy(), has_tls);
+    }
     Ok(response)
 }
 
 impl Routed<'_> {
+    async fn serve(
+        &self,
+        head: &mut http::request::Parts,
+        body: Incoming,
+        own: Origin<'_>,
+        exchange: &mut Exchange,
+        upgrade: &mut Option<[OnUpgrade; 2]>,
+    ) -> Result<Response<Download>, Local> {
+        let is_allowed = access::admit(self, &head.headers, exchange)?;
+        let answer = self.matched.rewrite(head, &self.original).or_else(|| self.matched.filter_request(head, own));
+        if let Some(response) = answer {
+            return Ok(response.map(|()| Download::default()));
+        }
+        let cookies = access::authenticate(self, head, is_allowed).await?;
+        let mut response = self.forward(head, body, exchange, upgrade).await?;
+        for cookie in cookies {
+            response.headers_mut().append(header::SET_COOKIE, cookie);
+        }
+        Ok(response)
+    }
+
     async fn forward(
         &self,
         head: &mut http::request::Parts,
@@ -184,7 +222,7 @@ impl Routed<'_> {
         let is_http2 = head.version == Version::HTTP_2;
         let (head, endpoints) = (
             Head { method: take(&mut head.method), uri: take(&mut head.uri), headers: take(&mut head.headers) },
-            group.next(sticky),
+            group.next(sticky.or_else(|| group.position_of_key(self.hash_key.as_ref()?))),
         );
         let upload = Upload::new(body, is_http2, bytes_max, is_grpc && is_http2 && dial.http2);
         // If this future is dropped, so is the client's body.
@@ -205,6 +243,7 @@ impl Routed<'_> {
         exchange.set_endpoint(lease.endpoint());
         lease.hold(sent_whole);
         *response.version_mut() = Version::default();
+        implicit::rewrite(response.headers_mut(), policy, &self.original, &head.headers);
         if sticky.is_none() || endpoints.first() != Some(&lease.endpoint()) {
             self.set_affinity(response.headers_mut(), || group.cookie(lease.endpoint()));
         }

@@ -32,6 +32,7 @@ mod external_auth;
 mod forward;
 mod handover;
 mod headers;
+mod implicit;
 mod joined;
 mod limiter;
 mod names;

@@ -12,7 +12,7 @@ rules:
   ranges: ["<address>", "198.19.0.1/32", "198.19.0.0/2<digit>", "2001:db8::/<digit>0", "0.0.0.0/0"]
   weights: ["<address>=<number>"]
   path: [/n0, /, "/$<digit>", "<path><path>"]
-  variable: ["", $scheme, $host, $request_uri, $escaped_request_uri, "<variable><variable>"]
+  variable: ["", $scheme, $host, $request_uri, $escaped_request_uri, $request_method, $arg_n0, $cookie_n0, "<variable><variable>"]
   origins: ["https://n0.test", "https://*.n0.test", "*"]
   url: ["http://web.$NAMESPACE.svc/<variable>", "http://$host/<variable>", "https://n0.test/<variable>"]
   any: ["<name>", "<boolean>", "<number>", "<ranges>", "$NAMESPACE/<name>", "{}", "[]", ""]
@@ -52,7 +52,9 @@ annotations:
       - {canary: <boolean>, canary-by-header: <name>, canary-by-header-pattern: <regex>}
       - {canary: <boolean>, canary-by-header: <name>, canary-by-header-value: <name>, canary-by-cookie: <name>,
          canary-weight: <number>, canary-weight-total: <number>}
-      - {use-regex: <boolean>, rewrite-target: <path>}
+      - {use-regex: <boolean>, rewrite-target: <path>|<url>, x-forwarded-prefix: <path>}
+      - {upstream-hash-by: <variable>, preserve-trailing-slash: <boolean>, session-cookie-change-on-failure: <boolean>}
+      - {proxy-redirect-from: <url>, proxy-redirect-to: <url>, proxy-cookie-path: / <path>, proxy-cookie-domain: <name> <name>}
       - {ssl-redirect: <boolean>, force-ssl-redirect: <boolean>, app-root: <path>}
       - {temporal-redirect: <url>, temporal-redirect-code: 30<digit>}
       - {permanent-redirect: <url>, permanent-redirect-code: 30<digit>}
@@ -70,6 +72,11 @@ annotations:
   - kinds: [Gateway, IngressClass]
     prefix: ingress.skep.io/
     groups: [{trusted-proxies: <ranges>, proxy-protocol: <boolean>, access-log: <boolean>}]
+  - kinds: [IngressClass]
+    prefix: ingress.skep.io/
+    groups:
+      - {hsts: max-age=<number>, enable-underscores-in-headers: <boolean>, proxy-body-size: <size>, proxy-connect-timeout: <number>,
+         proxy-send-timeout: <number>, proxy-read-timeout: <number>}
   - kinds: [Service]
     prefix: service.skep.io/
     groups:

@@ -37,7 +37,7 @@ const CHALLENGES: &str = "/.well-known/acme-challenge/";
 const WARNINGS_MAX: usize = 16;
 
 fn listener(tls: bool) -> Listener {
-    let socket = Socket { gateway: "ingresses".to_owned(), port: if tls { 443 } else { 80 } };
+    let socket = Socket { gateway: Socket::INGRESSES.to_owned(), port: if tls { 443 } else { 80 } };
     Listener { socket, hostname: String::new(), tls, mode: Mode::Http, owner: String::new() }
 }
 
@@ -57,13 +57,30 @@ fn own_classes(caches: &Caches) -> Vec<String> {
         class.spec.as_ref().is_some_and(|spec| spec.controller.as_deref() == Some(GATEWAY_CONTROLLER))
     };
     let all = caches.ingress_classes.all();
-    let defaults = all.iter().filter(|class| class.annotations().get(DEFAULT_CLASS).is_some_and(|it| it == "true"));
-    let newest = defaults.min_by_key(|class| (std::cmp::Reverse(class.creation_timestamp()), class.name_any()));
+    let newest = default_class(&all);
     all.iter()
         .filter(is_own)
         .map(|class| class.name_any())
         .chain(newest.filter(is_own).map(|_| String::new()))
         .collect()
+}
+
+fn default_class(all: &[Arc<IngressClass>]) -> Option<&Arc<IngressClass>> {
+    let defaults = all.iter().filter(|class| class.annotations().get(DEFAULT_CLASS).is_some_and(|it| it == "true"));
+    defaults.min_by_key(|class| (std::cmp::Reverse(class.creation_timestamp()), class.name_any()))
+}
+
+/// The Ingress's annotations, with the settings of its class. [`edge`] reports invalid settings.
+fn annotations(caches: &Caches, ingress: &Ingress) -> Annotations {
+    let class = match class(ingress) {
+        "" => default_class(&caches.ingress_classes.all()).cloned(),
+        name => caches.ingress_classes.get(&ObjectKey::new("", name)),
+    };
+    let mut annotations = Annotations::parse(ingress.annotations());
+    if let Some(class) = class {
+        annotations.inherit(class.annotations());
+    }
+    annotations
 }
 
 /// The index keys: the class, once more if it has TLS, the hosts, and the Secrets and Services.
@@ -98,6 +115,12 @@ fn edge(caches: &Caches, classes: &[String], writes: &mut Vec<Write>) -> Edge {
     let mut classes: Vec<_> =
         classes.iter().filter_map(|it| caches.ingress_classes.get(&ObjectKey::new("", it))).collect();
     classes.sort_by_cached_key(|class| rank(&class.metadata));
+    for class in &classes {
+        for why in Annotations::default().inherit(class.annotations()) {
+            let problem = Problem::new("InvalidParameters", format!("{why}; the setting is ignored"));
+            writes.push(Write::Warning(Box::new(reference(&**class)), problem));
+        }
+    }
     let parse = |class: &Arc<IngressClass>| {
         Edge::parse(class.annotations()).unwrap_or_else(|why| {
             let problem = Problem::new("InvalidParameters", format!("{why}; the former settings stay"));
@@ -146,7 +169,7 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey) -> Vec<Write> {
         caches,
         namespace: &object.namespace,
         owners: Owners { caches, classes: &classes, namespace: &object.namespace },
-        annotations: Annotations::parse(ingress.annotations()),
+        annotations: annotations(caches, &ingress),
         is_refused: false,
         problems: Vec::new(),
         backends: Backends::new(caches),
@@ -221,6 +244,15 @@ impl Translator<'_> {
             spent.map_err(|problem| problem.at(format!("spec.rules[{index}]")))?;
             part.routes.push(route);
         }
+        // `app-root` is for the whole host, also if no path of this Ingress matches `/`.
+        if part.policy.app_root.is_some() && part.policy.canary.is_none() {
+            let root =
+                Rule { matches: vec![Match::of_ingress_unchecked("/", "Exact", false, false)], ..Rule::default() };
+            // Rules without a host are shared with other namespaces.
+            let route = route(hosts.iter().filter(|host| !host.is_empty()).cloned().collect(), vec![root]);
+            self.backends.budget.spend(&route)?;
+            part.routes.extend(Some(route).filter(|route| !route.hostnames.is_empty()));
+        }
         if let Some(backend) = &spec.default_backend {
             let route = route(hosts, vec![self.forward(Vec::new(), backend)]);
             self.backends.budget.spend(&route).map_err(|problem| problem.at("spec.defaultBackend"))?;
@@ -231,9 +263,10 @@ impl Translator<'_> {
 
     /// The routes of an Ingress that exceeds a limit: its paths, unchecked and without backends.
     fn unserved(&self, spec: &IngressSpec) -> Vec<Route> {
-        let (use_regex, restricts) = (self.annotations.use_regex, self.annotations.restricts());
+        let restricts = self.annotations.restricts();
         let of_path = |path: &HTTPIngressPath| {
             let text = path.path.as_deref().unwrap_or_default();
+            let use_regex = self.annotations.is_regex(text, restricts);
             let one = Match::of_ingress_unchecked(text, &path.path_type, use_regex, restricts);
             Rule { matches: vec![one], ..Rule::default() }
         };
@@ -393,7 +426,7 @@ impl Translator<'_> {
         if self.is_refused {
             return rule;
         }
-        let Annotations { cors, upstream_host, backend_protocol, .. } = &self.annotations;
+        let Annotations { cors, backend_protocol, .. } = &self.annotations;
         let service =
             backend.service.as_ref().ok_or_else(|| Problem::new("InvalidKind", "a backend must be a Service"));
         let target = service.and_then(|service| {
@@ -411,8 +444,8 @@ impl Translator<'_> {
             target: target.map_err(|it| self.problems.push(it)).ok(),
             ..Backend::default()
         });
-        rule.filters
-            .extend(cors.clone().map(Filter::of_cors).into_iter().chain(upstream_host.clone().map(Filter::of_host)));
+        let host = backend.service.as_ref().and_then(|it| self.annotations.upstream_host_of(self.namespace, &it.name));
+        rule.filters.extend(cors.clone().map(Filter::of_cors).into_iter().chain(host.map(Filter::of_host)));
         rule
     }
 }

@@ -1,6 +1,7 @@
 //! Real proxy processes, with clients and backends on the loopback interface. Needs root.
 #![allow(clippy::unwrap_used)]
 
+mod implicit;
 mod peers;
 mod policy;
 mod process;
@@ -50,6 +51,10 @@ fn main() -> ExitCode {
         protocols::certificates_are_validated_in_both_directions,
         policy::annotations_limit_requests,
         policy::annotations_authenticate_requests,
+        implicit::only_ingresses_get_the_behavior_of_nginx,
+        implicit::targets_are_rewritten_as_in_nginx,
+        implicit::a_key_keeps_its_endpoint,
+        implicit::credentials_reach_only_those_who_check_them,
         policy::a_cookie_keeps_its_endpoint,
         policy::rules_beyond_their_budgets_answer_500,
     ];
