@@ -1,5 +1,7 @@
 //! `skep ingress check`: says which parts of an Ingress Skep would serve.
 
+mod conditions;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -10,6 +12,7 @@ use serde::Serialize;
 use skep_httproute::Match;
 use skep_ingress_annotations::{Annotations, Finding, Verdict};
 
+use self::conditions::Hosts;
 use crate::net::{Format, Printer, Text, read_objects, table};
 
 const EXAMPLES: &str = "\
@@ -17,8 +20,9 @@ Examples:
   skep ingress check -f ingress.yaml
   kubectl get ingresses -A -o yaml | skep ingress check -f -
 
-Needs no cluster, so it does not check Secrets and Services. An annotation is served, ignored, or refused:
-it may restrict access, so the Ingress is not served at all. The exit code is 1 if anything is refused.";
+Needs no cluster, so it does not check Secrets and Services. An annotation or a path is served, conditional
+(see its detail), ignored, or refused. A refused annotation may restrict access, so the Ingress is not served at all.
+The exit code is 1 if anything is refused.";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -55,32 +59,37 @@ struct Row {
 }
 
 pub(crate) fn run(Args { verb: Verb::Check(args) }: &Args) -> Result<ExitCode> {
-    let mut rows = Vec::new();
+    let mut all = Vec::new();
     for file in &args.files {
         let objects = read_objects(file).with_context(|| format!("read {}", file.display()))?;
         for object in objects.into_iter().filter(|object| object["kind"] == "Ingress") {
             let what = format!("read Ingress {} in {}", object["metadata"]["name"], file.display());
-            rows.extend(check(&skep_codec::from_value(object).context(what)?));
+            all.push(skep_codec::from_value(object).context(what)?);
         }
     }
+    let rows = check_all(&all);
     ensure!(!rows.is_empty(), "no object has the kind Ingress");
     Printer::new_plain(args.output.clone()).rows(&rows, describe)?;
     Ok(if rows.iter().any(|row| row.verdict == Verdict::Refused) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-fn check(ingress: &Ingress) -> Vec<Row> {
+fn check_all(all: &[Ingress]) -> Vec<Row> {
+    let owners = Hosts::of(all);
+    all.iter().flat_map(|ingress| check(ingress, &owners)).collect()
+}
+
+fn check(ingress: &Ingress, owners: &Hosts<'_>) -> Vec<Row> {
     let name = ingress.namespace().map(|namespace| namespace + "/").unwrap_or_default() + &ingress.name_any();
     let row = |field, verdict, detail| Row { ingress: name.clone(), field, verdict, detail };
     let annotations = Annotations::parse(ingress.annotations());
     let Annotations { findings, policy, .. } = annotations.clone();
     let mut rows: Vec<Row> =
         findings.into_iter().map(|Finding { annotation, verdict, detail }| row(annotation, verdict, detail)).collect();
-    if let Some((service, namespace)) = policy.external_auth.as_ref().and_then(|auth| auth.service())
-        && ingress.metadata.namespace.as_deref() != Some(namespace)
-        && let Some(url) = rows.iter_mut().find(|it| it.field.ends_with("/auth-url") && it.verdict == Verdict::Served)
-    {
-        url.detail =
-            format!("an Ingress outside the namespace {namespace} needs a ReferenceGrant there to Service {service}");
+    let namespace = ingress.metadata.namespace.as_deref();
+    for row in rows.iter_mut().filter(|row| row.verdict == Verdict::Served) {
+        if let Some(doubt) = conditions::of_annotation(&row.field, &annotations, namespace) {
+            (row.verdict, row.detail) = doubt;
+        }
     }
     let spec = ingress.spec.clone().unwrap_or_default();
     let rules = spec.rules.unwrap_or_default();
@@ -88,15 +97,22 @@ fn check(ingress: &Ingress) -> Vec<Row> {
     if let Some(Err(why)) = policy.external_auth.map(|auth| auth.check_hosts(&hosts)) {
         rows.push(row("spec.rules".to_owned(), Verdict::Refused, why));
     }
+    if spec.default_backend.as_ref().is_some_and(|backend| backend.service.is_none()) {
+        rows.push(row("spec.defaultBackend".to_owned(), Verdict::Refused, "must be a Service".to_owned()));
+    }
     let mut budget = skep_httproute::compile_budget();
     for (number, rule) in rules.iter().enumerate() {
+        let taken = owners.judge(&hosts[number], namespace);
+        rows.extend(taken.map(|(verdict, why)| row(format!("spec.rules[{number}].host"), verdict, why)));
         for (index, path) in rule.http.iter().flat_map(|http| &http.paths).enumerate() {
-            let invalid =
-                Match::of_ingress(path.path.as_deref().unwrap_or_default(), &path.path_type, &annotations, &mut budget)
-                    .err();
-            let resource = path.backend.service.is_none().then(|| "the backend must be a Service".to_owned());
+            let text = path.path.as_deref().unwrap_or_default();
+            let doubt = match Match::of_ingress(text, &path.path_type, &annotations, &mut budget) {
+                Err(why) => Some((Verdict::Refused, why)),
+                _ if path.backend.service.is_none() => Some((Verdict::Refused, "the backend must be a Service".into())),
+                Ok(matched) => conditions::of_path(path, &matched, &annotations),
+            };
             let field = || format!("spec.rules[{number}].http.paths[{index}]");
-            rows.extend(invalid.or(resource).map(|why| row(field(), Verdict::Refused, why)));
+            rows.extend(doubt.map(|(verdict, why)| row(field(), verdict, why)));
         }
     }
     for (index, _) in spec.tls.iter().flatten().enumerate().filter(|(_, tls)| tls.secret_name.is_none()) {
@@ -129,10 +145,28 @@ mod tests {
         let path = json!({"path": "/(?!api)", "pathType": "Prefix", "backend": {"service": {"name": "web"}}});
         let ingress =
             json!({"metadata": {"annotations": annotations}, "spec": {"rules": [{"http": {"paths": [path]}}]}});
-        let rows = check(&from_value(ingress).unwrap());
+        let rows = check_all(&[from_value(ingress).unwrap()]);
         let refused = rows.iter().filter(|row| row.verdict == Verdict::Refused).map(|row| row.field.as_str());
         let expected = ["nginx.ingress.kubernetes.io/server-snippet", "spec.rules", "spec.rules[0].http.paths[0]"];
         assert_eq!((refused.collect::<Vec<_>>(), rows.len()), (expected.to_vec(), 5));
+    }
+
+    #[test]
+    fn valid_settings_that_would_break_are_not_called_served() {
+        use Verdict::{Conditional, Refused, Served};
+        let ingress = |namespace: &str, path: &str, annotations| {
+            let path = json!({"path": path, "pathType": "Prefix", "backend": {"service": {"name": "web"}}});
+            let spec = json!({"rules": [{"host": "a.test", "http": {"paths": [path]}}]});
+            from_value(json!({"metadata": {"namespace": namespace, "annotations": annotations}, "spec": spec})).unwrap()
+        };
+        let rows = check_all(&[
+            ingress("a", "/", json!({"ingress.skep.io/share-hosts-with": "b"})),
+            ingress("b", "/b/.*", json!({})),
+            ingress("c", "/c", json!({})),
+            ingress("a", "/d", json!({"nginx.ingress.kubernetes.io/auth-secret": "b/users",
+                "nginx.ingress.kubernetes.io/auth-type": "basic"})),
+        ]);
+        assert_eq!(Vec::from_iter(rows.iter().map(|row| row.verdict)), [Served, Conditional, Refused, Refused, Served]);
     }
 
     #[test]
@@ -140,7 +174,7 @@ mod tests {
         let mentions = |namespace: &str| {
             let annotations = json!({"nginx.ingress.kubernetes.io/auth-url": "http://login.auth.svc/"});
             let ingress = json!({"metadata": {"namespace": namespace, "annotations": annotations}});
-            check(&from_value(ingress).unwrap()).iter().any(|row| row.detail.contains("needs a ReferenceGrant there"))
+            check_all(&[from_value(ingress).unwrap()]).iter().any(|row| row.detail.contains("needs a ReferenceGrant there"))
         };
         assert_eq!(["shop", "auth"].map(mentions), [true, false]);
     }

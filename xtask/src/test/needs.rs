@@ -37,7 +37,16 @@ const NEEDS: [Need; 2] = [
 ];
 
 /// Requirements that only long tests have. `./x test --all` installs the packages.
-const LONG_NEEDS: [Need; 3] = [
+const LONG_NEEDS: [Need; 4] = [
+    Need {
+        what: "the packages curl, nginx, libnginx-mod-js and libnginx-mod-stream",
+        tests: "package(skep-e2e) & test(/^ingress::published::/)",
+        is_met: || {
+            let modules = ["/usr/lib/nginx/modules/ngx_http_js_module.so", "/usr/lib/nginx/modules/ngx_stream_module.so"];
+            exist(&["/usr/bin/curl", "/usr/sbin/nginx"]) && exist(&modules)
+        },
+        in_ci: false,
+    },
     Need {
         what: "the packages chromium and chromium-driver",
         tests: "package(skep-e2e) & test(/^dashboard::/)",

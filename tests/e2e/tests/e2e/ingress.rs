@@ -1,6 +1,7 @@
 //! Ingresses and Gateways, with real pods, and clients on a host outside the cluster.
 
 mod peers;
+mod published;
 
 use anyhow::Result;
 use base64::Engine as _;

@@ -16,7 +16,7 @@ use hyper_util::server::conn::auto;
 use skep_testkit::Netns;
 use tokio::runtime::Runtime;
 
-const ADDRESS: &str = "198.18.0.254";
+pub(super) const ADDRESS: &str = "198.18.0.254";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) struct Client<'a>(&'a Netns, Runtime);
