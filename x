@@ -100,7 +100,7 @@ vm_packages="qemu-system-x86 qemu-system-arm qemu-user-static mmdebstrap e2fspro
 # The eBPF toolchain. Only needed to change the programs: the repository has the built objects.
 ebpf_packages="rustc-web cargo-web libstd-rust-web-dev-bpf llvm-22-dev libpolly-22-dev"
 # For the dashboard's browser tests, the comparison with nginx, and for booting systemd in namespaces.
-long_test_packages="chromium chromium-driver curl nginx libnginx-mod-js libnginx-mod-stream
+long_test_packages="chromium chromium-driver curl nginx libnginx-mod-http-js libnginx-mod-stream
 systemd dbus-daemon dbus-system-bus-common crun"
 
 installed() { [ "$(dpkg-query -W -f='${db:Status-Status}' "$1" 2>/dev/null)" = installed ]; }

@@ -39,7 +39,7 @@ const NEEDS: [Need; 2] = [
 /// Requirements that only long tests have. `./x test --all` installs the packages.
 const LONG_NEEDS: [Need; 4] = [
     Need {
-        what: "the packages curl, nginx, libnginx-mod-js and libnginx-mod-stream",
+        what: "the packages curl, nginx, libnginx-mod-http-js and libnginx-mod-stream",
         tests: "package(skep-e2e) & test(/^ingress::published::/)",
         is_met: || {
             let modules = ["/usr/lib/nginx/modules/ngx_http_js_module.so", "/usr/lib/nginx/modules/ngx_stream_module.so"];
