@@ -163,8 +163,12 @@ mod tests {
             ingress("a", "/", json!({"ingress.skep.io/share-hosts-with": "b"})),
             ingress("b", "/b/.*", json!({})),
             ingress("c", "/c", json!({})),
-            ingress("a", "/d", json!({"nginx.ingress.kubernetes.io/auth-secret": "b/users",
-                "nginx.ingress.kubernetes.io/auth-type": "basic"})),
+            ingress(
+                "a",
+                "/d",
+                json!({"nginx.ingress.kubernetes.io/auth-secret": "b/users",
+                "nginx.ingress.kubernetes.io/auth-type": "basic"}),
+            ),
         ]);
         assert_eq!(Vec::from_iter(rows.iter().map(|row| row.verdict)), [Served, Conditional, Refused, Refused, Served]);
     }
@@ -174,7 +178,9 @@ mod tests {
         let mentions = |namespace: &str| {
             let annotations = json!({"nginx.ingress.kubernetes.io/auth-url": "http://login.auth.svc/"});
             let ingress = json!({"metadata": {"namespace": namespace, "annotations": annotations}});
-            check_all(&[from_value(ingress).unwrap()]).iter().any(|row| row.detail.contains("needs a ReferenceGrant there"))
+            check_all(&[from_value(ingress).unwrap()])
+                .iter()
+                .any(|row| row.detail.contains("needs a ReferenceGrant there"))
         };
         assert_eq!(["shop", "auth"].map(mentions), [true, false]);
     }

@@ -15,6 +15,7 @@ use skep_ingress_annotations::Edge;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
+use crate::raw_query::Masker;
 use crate::sockets::{Port, SEND_TIMEOUT};
 use crate::state::Counted;
 use crate::tls::ClientCertificate;
@@ -67,6 +68,8 @@ pub(crate) struct Connection {
     pub(crate) started: AtomicU64,
     pub(crate) finished: AtomicU64,
     pub(crate) unread: Unread,
+    /// Only for Ingresses.
+    pub(crate) masker: Option<Masker>,
     _open: (TaskTrackerToken, Option<Counted>),
 }
 
@@ -106,6 +109,7 @@ impl Connection {
         let (server_name, client_certificate, is_http2, started, finished) = Default::default();
         let peer_text = headers::address(peer);
         Self {
+            masker: (port.socket.gateway == skep_httproute::Socket::INGRESSES).then(Masker::default),
             port,
             handle,
             edge,
@@ -143,7 +147,10 @@ pub(crate) async fn serve<S>(stream: S, connection: Arc<Connection>) -> io::Resu
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let service = service_fn(|request| forward::answer(request, Arc::clone(&connection)));
+    let service = service_fn(|mut request| {
+        connection.masker.iter().for_each(|masker| masker.unmask(&mut request));
+        forward::answer(request, Arc::clone(&connection))
+    });
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().header_read_timeout(None).max_headers(HEADERS_MAX).max_buf_size(HEAD_BYTES_MAX as usize);
     builder.http2().timer(TokioTimer::new()).max_concurrent_streams(STREAMS_MAX).max_header_list_size(HEAD_BYTES_MAX);

@@ -218,6 +218,7 @@ impl Routed<'_> {
         }
         let client = head.extensions.remove::<OnUpgrade>().filter(|_| head.headers.contains_key(header::UPGRADE));
         dial.http2 &= client.is_none();
+        dial.raw_query = head.extensions.remove().filter(|_| !dial.http2);
         exchange.send_span(&mut head.headers);
         let is_http2 = head.version == Version::HTTP_2;
         let (head, endpoints) = (

@@ -38,6 +38,7 @@ mod limiter;
 mod names;
 mod process;
 mod protocol;
+mod raw_query;
 mod server;
 mod sockets;
 mod state;

@@ -90,7 +90,8 @@ impl<S> Unescaped<S> {
     pub(crate) fn new(stream: S, head: &Head, query: Option<&RawQuery>) -> Self {
         let start = |query: &str| format!("{} {}?{query}", head.method, head.uri.path());
         let query = query.filter(|query| head.uri.query() == Some(&query.escaped()));
-        let (unwritten, replaced) = query.map(|it| (start(&it.0).into(), start(&it.escaped()).len())).unwrap_or_default();
+        let (unwritten, replaced) =
+            query.map(|it| (start(&it.0).into(), start(&it.escaped()).len())).unwrap_or_default();
         Self { stream, unwritten, replaced }
     }
 }

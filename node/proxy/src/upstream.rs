@@ -29,6 +29,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::connection::{HEADERS_MAX, STREAM_WINDOW_BYTES};
 use crate::joined::Joined;
+use crate::raw_query::{RawQuery, Unescaped};
 use crate::state::{State, lock};
 use crate::upload::{AbortOnDrop, Upload};
 
@@ -56,6 +57,8 @@ pub(crate) struct Dial {
     pub(crate) http2: bool,
     pub(crate) tls: Option<Tls>,
     pub(crate) connect_timeout: Option<Duration>,
+    /// A request with one needs a new connection.
+    pub(crate) raw_query: Option<RawQuery>,
 }
 
 #[derive(Clone)]
@@ -129,10 +132,12 @@ impl Pool {
             let endpoint = *left.first().ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
             let key = Key { endpoint, http2: dial.http2, tls: dial.tls.as_ref().map(|tls| tls.id) };
             let reused = if may_reuse { self.take(&key).await } else { None };
+            // Closing one for each new one keeps the pool from growing.
+            let reused = reused.filter(|_| dial.raw_query.is_none());
             let is_reused = reused.is_some();
             let connected = match reused {
                 Some(sender) => Ok(sender),
-                None => Box::pin(dial.handshake(endpoint)).await,
+                None => Box::pin(dial.handshake(endpoint, head)).await,
             };
             let error = match connected {
                 Ok(mut sender) => match sender.send(dial.request(head, upload.share())?).await {
@@ -241,7 +246,12 @@ impl Dial {
     /// For a target of `route`, and a request on a listener of `gateway`. `None` if its TLS
     /// settings are unusable.
     pub(crate) fn of(target: &Target, route: &Compiled<State>, gateway: &State) -> Option<Self> {
-        let mut dial = Self { http2: target.http2, tls: None, connect_timeout: route.part.policy.connect_timeout };
+        let mut dial = Self {
+            http2: target.http2,
+            tls: None,
+            raw_query: None,
+            connect_timeout: route.part.policy.connect_timeout,
+        };
         if let Some(index) = target.tls {
             let (config, hostname) = (route.state.tls.backend(index)?, &route.part.backend_tls.get(index)?.hostname);
             let name = if hostname.is_empty() { None } else { Some(ServerName::try_from(hostname.clone()).ok()?) };
@@ -280,8 +290,9 @@ impl Dial {
     }
 
     /// The connection's task ends when the backend disconnects, or the sender is dropped.
-    async fn handshake(&self, endpoint: SocketAddr) -> Result<Sender, Error> {
-        let stream = TokioIo::new(self.connect(endpoint, Some(if self.http2 { b"h2" } else { b"http/1.1" })).await?);
+    async fn handshake(&self, endpoint: SocketAddr, head: &Head) -> Result<Sender, Error> {
+        let stream = self.connect(endpoint, Some(if self.http2 { b"h2" } else { b"http/1.1" })).await?;
+        let stream = TokioIo::new(Unescaped::new(stream, head, self.raw_query.as_ref()));
         if !self.http2 {
             let handshake = http1::Builder::new()
                 .max_headers(HEADERS_MAX)

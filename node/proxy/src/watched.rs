@@ -12,6 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
 use crate::connection::Connection;
+use crate::raw_query::LINE_BYTES_MAX;
 
 /// How long an ingress proxy discards a request body after it has responded and closed its side, so
 /// that the client gets the response instead of a reset (RFC 9112, 9.6).
@@ -25,11 +26,21 @@ pub(crate) struct Watched<S> {
     /// Bytes read while looking for the end.
     ahead: Vec<u8>,
     linger: Option<Pin<Box<Sleep>>>,
+    is_new: bool,
 }
 
 impl<S: AsyncRead + Unpin> Watched<S> {
     pub(crate) fn new(stream: S, connection: Arc<Connection>) -> Self {
-        Self { stream, connection, ahead: Vec::new(), linger: None }
+        Self { stream, connection, ahead: Vec::new(), linger: None, is_new: true }
+    }
+
+    fn read_masked(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let (start, Connection { masker, is_http2, finished, .. }) = (buffer.filled().len(), &*self.connection);
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        if let Some(masker) = masker.as_ref().filter(|_| !is_http2.load(Ordering::Relaxed)) {
+            masker.mask(&mut buffer.filled_mut()[start..], finished.load(Ordering::Relaxed));
+        }
+        Poll::Ready(Ok(()))
     }
 
     /// An error if the client has gone.
@@ -51,11 +62,18 @@ impl<S: AsyncRead + Unpin> Watched<S> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.ahead.is_empty() {
-            return Pin::new(&mut self.stream).poll_read(cx, buffer);
+        // hyper's first read is too short for a request line.
+        if self.is_new && self.connection.masker.is_some() {
+            let mut bytes = [0; LINE_BYTES_MAX];
+            let mut first = ReadBuf::new(&mut bytes);
+            ready!(self.read_masked(cx, &mut first))?;
+            (self.ahead, self.is_new) = (first.filled().to_vec(), false);
+        } else if self.ahead.is_empty() {
+            return self.read_masked(cx, buffer);
         }
         let len = self.ahead.len().min(buffer.remaining());
         buffer.put_slice(self.ahead.drain(..len).as_slice());
+        self.ahead.shrink_to_fit();
         Poll::Ready(Ok(()))
     }
 }

@@ -42,7 +42,8 @@ const LONG_NEEDS: [Need; 4] = [
         what: "the packages curl, nginx, libnginx-mod-http-js and libnginx-mod-stream",
         tests: "package(skep-e2e) & test(/^ingress::published::/)",
         is_met: || {
-            let modules = ["/usr/lib/nginx/modules/ngx_http_js_module.so", "/usr/lib/nginx/modules/ngx_stream_module.so"];
+            let modules =
+                ["/usr/lib/nginx/modules/ngx_http_js_module.so", "/usr/lib/nginx/modules/ngx_stream_module.so"];
             exist(&["/usr/bin/curl", "/usr/sbin/nginx"]) && exist(&modules)
         },
         in_ci: false,

@@ -3,7 +3,7 @@
 use serde_json::json;
 use skep_httproute::{Match, Socket};
 
-use crate::peers::Backend;
+use crate::peers::{Backend, Client};
 use crate::{Proxy, assert_has, listener, policy, target};
 
 async fn for_ingresses() -> Proxy {
@@ -83,4 +83,23 @@ pub(crate) async fn credentials_reach_only_those_who_check_them() {
         assert!(response.contains("GET /%7E ") && response.contains("YTpi") == is_passed, "{response}");
     }
     assert_has(&server.seen.recv().await.unwrap(), &["YTpi", "x-original-uri: /~\n"]);
+}
+
+pub(crate) async fn a_query_keeps_its_quotes() {
+    let (mut proxy, listener) = (for_ingresses().await, tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
+    proxy.serve(&[listener.local_addr().unwrap()], json!({})).await;
+    let mut client = Client::connect(proxy.address).await;
+    for start in [r#"POST /api/v1/query?query=up{job="a_%22"}>0"#, "POST /a?b=_", "POST /a?b=<"] {
+        // The body is a line of a log, and arrives by itself.
+        let body = "GET /a?b=\"c\" HTTP/1.1\n";
+        client.write(format!("{start} HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n", body.len())).await;
+        let mut backend = Client::over(listener.accept().await.unwrap().0);
+        assert_eq!(backend.line().await, format!("{start} HTTP/1.1\r\n"));
+        while backend.line().await.len() > 2 {}
+        client.write(body).await;
+        assert_eq!(backend.line().await, body);
+        backend.write("HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n").await;
+        while client.line().await.len() > 2 {}
+    }
+    assert_has(&proxy.get(&format!("/?\"{}", "x".repeat(4 << 10)), "").await, &["400 Bad"]);
 }

@@ -53,6 +53,7 @@ fn main() -> ExitCode {
         policy::annotations_authenticate_requests,
         implicit::only_ingresses_get_the_behavior_of_nginx,
         implicit::targets_are_rewritten_as_in_nginx,
+        implicit::a_query_keeps_its_quotes,
         implicit::a_key_keeps_its_endpoint,
         implicit::credentials_reach_only_those_who_check_them,
         policy::a_cookie_keeps_its_endpoint,

@@ -106,7 +106,10 @@ fn published_settings_work_as_in_nginx() -> Result<()> {
     super::renew(&test)?;
     let objects = backend.objects().into_iter().chain(all.iter().map(|(name, it)| it.ingress(name)));
     let file = dir.path().join("objects.json").display().to_string();
-    std::fs::write(&file, json!({"apiVersion": "v1", "kind": "List", "items": objects.collect::<Value>()}).to_string())?;
+    std::fs::write(
+        &file,
+        json!({"apiVersion": "v1", "kind": "List", "items": objects.collect::<Value>()}).to_string(),
+    )?;
     test.fleet.skep(&["ingress", "check", "-f", &file])?;
     test.fleet.kubectl(&["create", "-f", &file])?;
 

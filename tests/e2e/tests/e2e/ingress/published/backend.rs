@@ -29,7 +29,8 @@ pub(super) struct Backend {
 impl Backend {
     pub(super) fn start(host: &Netns) -> Result<Self> {
         let made = rcgen::generate_simple_self_signed(["app.test".to_owned()])?;
-        let (chain, key) = (vec![made.cert.der().clone()], PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into()));
+        let (chain, key) =
+            (vec![made.cert.der().clone()], PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into()));
         let tls = Arc::new(rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key)?);
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let mut ports = Vec::new();
@@ -63,7 +64,11 @@ impl Backend {
 async fn accept(stream: TcpStream, tls: TlsAcceptor) -> Result<()> {
     let (port, mut first) = (stream.local_addr()?.port(), [0]);
     stream.peek(&mut first).await?;
-    if first == [HANDSHAKE] { serve(tls.accept(stream).await?, port, "tls").await } else { serve(stream, port, "tcp").await }
+    if first == [HANDSHAKE] {
+        serve(tls.accept(stream).await?, port, "tls").await
+    } else {
+        serve(stream, port, "tcp").await
+    }
 }
 
 /// With HTTP/1.1, serves one request.
