@@ -17,6 +17,7 @@ mod rewrite;
 mod snippet;
 #[cfg(test)]
 mod tests;
+mod transport;
 mod unserved;
 mod value;
 mod variables;
@@ -27,5 +28,6 @@ pub use nginx::{Annotations, AuthSecret, BackendProtocol, Cors, Finding, Verdict
 pub use own::Edge;
 pub use policy::{Affinity, Canary, HttpsRedirect, Limits, Policy};
 pub use rewrite::{ResponseRewrites, is_pattern, is_url};
+pub use transport::{DEFAULT_CERTIFICATE, default_certificate, passthrough_backend};
 pub use value::header_pattern;
 pub use variables::{Variables, cookie, substitute};
