@@ -196,7 +196,8 @@ impl<T> Table<T> {
             if let Some(key) = keys.clone().find(|key| list.len() == 1 || suits(key, hello)).or_else(|| keys.next()) {
                 return Some(Arc::clone(key));
             }
-            asking.get_or_insert(first);
+            let default = certificates.get("").and_then(|list| list.first());
+            asking = asking.or(default.is_some_and(|(held, _)| held.part.namespace().is_empty()).then_some(first));
         }
         None
     }

@@ -9,18 +9,25 @@
 #![forbid(unsafe_code)]
 
 mod auth;
+mod class;
 mod nginx;
 mod own;
 mod policy;
+mod rewrite;
+mod snippet;
 #[cfg(test)]
 mod tests;
 mod transport;
 mod unserved;
 mod value;
+mod variables;
 
-pub use auth::{BasicAuth, ExternalAuth, Hash, Variables};
+pub use auth::{BasicAuth, ExternalAuth, Hash};
+pub use class::HSTS;
 pub use nginx::{Annotations, AuthSecret, BackendProtocol, Cors, Finding, Verdict};
 pub use own::Edge;
 pub use policy::{Affinity, Canary, HttpsRedirect, Limits, Policy};
+pub use rewrite::{ResponseRewrites, is_pattern, is_url};
 pub use transport::{DEFAULT_CERTIFICATE, default_certificate, passthrough_backend};
 pub use value::header_pattern;
+pub use variables::{Variables, cookie, substitute};

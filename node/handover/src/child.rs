@@ -11,6 +11,8 @@ use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio_util::codec::{FramedRead, LinesCodec};
 
+/// The variables that a child gets. The daemon's others may hold credentials.
+const INHERITED: [&str; 4] = ["LD_LIBRARY_PATH", "RUST_BACKTRACE", "SSL_CERT_DIR", "SSL_CERT_FILE"];
 const LOG_LINE_BYTES_MAX: usize = 64 << 10;
 
 /// The command that runs the caller's binary under another name.
@@ -18,7 +20,8 @@ const LOG_LINE_BYTES_MAX: usize = 64 << 10;
 pub fn own_binary(name: &str) -> Command {
     // An upgrade may have replaced the file at the binary's path.
     let mut command = Command::new("/proc/self/exe");
-    command.arg0(name);
+    command.arg0(name).env_clear();
+    command.envs(INHERITED.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
     command
 }
 

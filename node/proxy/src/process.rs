@@ -21,8 +21,6 @@ use crate::protocol::{Input, Message, Options, SetAside, Stats, Synced};
 pub(crate) const NAME: &str = "skep-proxy";
 /// The variable with the proxy's log filter.
 pub(crate) const LOG_FILTER: &str = "SKEP_LOG";
-/// The other variables that the proxy gets. The daemon's may hold credentials.
-const INHERITED: [&str; 4] = ["LD_LIBRARY_PATH", "RUST_BACKTRACE", "SSL_CERT_DIR", "SSL_CERT_FILE"];
 /// A proxy that does not read or respond for this long is replaced. Longer than a handover may
 /// take.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -56,8 +54,7 @@ impl Process {
         let mut command = skep_handover::own_binary(NAME);
         // Libraries warn about what any client can send.
         let filter = format!("opentelemetry=warn,skep=warn,skep_proxy={}", LevelFilter::current());
-        command.env_clear().env(LOG_FILTER, filter);
-        command.envs(INHERITED.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+        command.env(LOG_FILTER, filter);
         let (child, input, output) = skep_handover::spawn(NAME, command)?;
         let output = FramedRead::new(output, LinesCodec::new_with_max_length(RESPONSE_BYTES_MAX));
         let mut process = Self { child, input: BufWriter::new(input), output, formers };

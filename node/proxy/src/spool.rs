@@ -13,7 +13,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use skep_fair::{FairPool, PoolLimits};
-use skep_https::within_file_limit;
+use skep_https::{Source, within_file_limit};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::confine::BODY_DIR;
@@ -24,16 +24,16 @@ use crate::state::lock;
 #[doc(alias = "limit")]
 const MEMORY_BYTES_MAX: usize = 64 << 10;
 /// Buffered request bodies on the disk of an ingress proxy, or less if under a sixth of the disk
-/// would stay free. A namespace gets half of what the others leave. Beyond that, a body with a
-/// length is streamed, and one without gets 503, or 413 if it could never fit.
+/// would stay free. A namespace gets half of what the others leave, and a client a third. Beyond
+/// that, a body with a length is streamed, and one without gets 503, or 413 if it could never fit.
 #[doc(alias = "limit")]
 const DISK_BYTES_MAX: u64 = 32 << 30;
-/// The room on a disk that is nearly full, and at most an eighth of its free space.
-const DISK_BYTES_MIN: u64 = 256 << 20;
 /// Files with request bodies in an ingress proxy, and at most 1/8 of the limit of open files.
-/// Namespaces share them like the bytes.
+/// They are shared like the bytes.
 #[doc(alias = "limit")]
 const FILES_MAX: usize = 16_384;
+const NAMESPACE_DIVISOR: u64 = 2;
+const CLIENT_DIVISOR: u64 = 3;
 /// Each waiter is a request in progress, which have their own limit.
 const THREADS: PoolLimits = PoolLimits { permits: 16, tenant_permits: 4, tenant_waiters: usize::MAX };
 
@@ -51,20 +51,28 @@ pub(crate) struct Spools {
 struct Usage {
     total: Amount,
     /// Only those that have a file.
-    namespaces: HashMap<Arc<str>, Amount>,
+    accounts: HashMap<Account, Amount>,
+}
+
+/// Each body is charged to one of each. So one client cannot use up the room of a namespace.
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum Account {
+    Namespace(Arc<str>),
+    Client(Source),
 }
 
 /// One body, or its start.
 pub(crate) struct Spool {
     spools: &'static Spools,
     namespace: Arc<str>,
+    client: Source,
     /// Whether the body can be streamed instead. Then it leaves room for those that cannot.
     is_optional: bool,
     /// Only blocking threads lock it.
     stored: Option<Arc<Mutex<Stored>>>,
     stored_len: u64,
     /// The bytes after those in the file.
-    tail: Vec<u8>,
+    tail: Arc<Vec<u8>>,
     /// With its offset.
     reading: Option<(u64, BoxFuture<'static, io::Result<Vec<u8>>>)>,
 }
@@ -72,7 +80,7 @@ pub(crate) struct Spool {
 /// A file, and its share of the room until it is dropped.
 struct Stored {
     spools: &'static Spools,
-    namespace: Arc<str>,
+    accounts: [Account; 2],
     file: Option<File>,
     held: Amount,
 }
@@ -94,9 +102,9 @@ impl Spools {
         Self { usage: Mutex::default(), files_max, threads: FairPool::new(THREADS) }
     }
 
-    pub(crate) fn start(&'static self, namespace: &str, is_optional: bool) -> Spool {
+    pub(crate) fn start(&'static self, namespace: &str, client: Source, is_optional: bool) -> Spool {
         let (stored, stored_len, tail, reading) = Default::default();
-        Spool { spools: self, namespace: namespace.into(), is_optional, stored, stored_len, tail, reading }
+        Spool { spools: self, namespace: namespace.into(), client, is_optional, stored, stored_len, tail, reading }
     }
 }
 
@@ -107,9 +115,9 @@ impl Spool {
 
     /// Appends `data`, also if it then fails.
     pub(crate) async fn push(&mut self, data: Bytes) -> Result<(), Full> {
-        self.tail.extend_from_slice(&{ data });
+        Arc::make_mut(&mut self.tail).extend_from_slice(&{ data });
         if self.tail.len() > MEMORY_BYTES_MAX {
-            let (bytes, offset, is_optional) = (self.tail.clone(), self.stored_len, self.is_optional);
+            let (bytes, offset, is_optional) = (Arc::clone(&self.tail), self.stored_len, self.is_optional);
             self.on_thread(move |stored| stored.write(&bytes, offset, is_optional)).await?;
             self.stored_len += std::mem::take(&mut self.tail).len() as u64;
         }
@@ -139,7 +147,8 @@ impl Spool {
         work: impl FnOnce(&mut Stored) -> Result<T, E> + Send + 'static,
     ) -> BoxFuture<'static, Result<T, E>> {
         let (spools, namespace) = (self.spools, Arc::clone(&self.namespace));
-        let empty = || Stored { spools, namespace: Arc::clone(&namespace), file: None, held: [0; 2] };
+        let accounts = [Account::Namespace(Arc::clone(&namespace)), Account::Client(self.client)];
+        let empty = || Stored { spools, accounts, file: None, held: [0; 2] };
         let stored = Arc::clone(self.stored.get_or_insert_with(|| Arc::new(Mutex::new(empty()))));
         // A task, because a future that its connection stops polling would keep its permit.
         let task = tokio::spawn(async move {
@@ -172,8 +181,8 @@ impl Stored {
         {
             let mut usage = lock(&self.spools.usage);
             let max = [room(used + free, free + usage.total[0]), self.spools.files_max];
-            if !usage.take(&self.namespace, more, max, if is_optional { 4 } else { 2 }) {
-                return Err(if offset + more[0] > max[0] / 2 { Full::Size } else { Full::Budget });
+            if !usage.take(&self.accounts, more, max, is_optional) {
+                return Err(if offset + more[0] > max[0] / CLIENT_DIVISOR { Full::Size } else { Full::Budget });
             }
         }
         self.held = [0, 1].map(|it| self.held[it] + more[it]);
@@ -185,34 +194,41 @@ impl Stored {
 impl Drop for Stored {
     fn drop(&mut self) {
         self.file = None;
-        lock(&self.spools.usage).release(&self.namespace, self.held);
+        lock(&self.spools.usage).release(&self.accounts, self.held);
     }
 }
 
 /// The bytes for all bodies, on a disk that has `free` bytes without them. By default, the kubelet
 /// evicts pods when less than 15% is free.
 fn room(size: u64, free: u64) -> u64 {
-    free.saturating_sub(size / 6).clamp(DISK_BYTES_MIN.min(free / 8), DISK_BYTES_MAX)
+    free.saturating_sub(size / 6).max(free / 16).min(DISK_BYTES_MAX)
 }
 
 impl Usage {
-    /// Takes `more`, if the namespace then has at most `1 / divisor` of what the others leave.
-    fn take(&mut self, namespace: &Arc<str>, more: Amount, max: Amount, divisor: u64) -> bool {
-        let own = self.namespaces.get(namespace).copied().unwrap_or_default();
-        let share = |it: usize| max[it].saturating_sub(self.total[it] - own[it]) / divisor;
-        let fits = (0..2).all(|it| more[it] == 0 || own[it] + more[it] <= share(it));
+    /// Takes `more`, if each account stays within its share of what the others leave. An optional
+    /// body gets half of that.
+    fn take(&mut self, accounts: &[Account; 2], more: Amount, max: Amount, is_optional: bool) -> bool {
+        let fits = accounts.iter().zip([NAMESPACE_DIVISOR, CLIENT_DIVISOR]).all(|(account, divisor)| {
+            let own = self.accounts.get(account).copied().unwrap_or_default();
+            let divisor = if is_optional { 2 * divisor } else { divisor };
+            let share = |it: usize| max[it].saturating_sub(self.total[it] - own[it]) / divisor;
+            (0..2).all(|it| more[it] == 0 || own[it] + more[it] <= share(it))
+        });
         if fits {
-            self.total = [0, 1].map(|it| self.total[it] + more[it]);
-            self.namespaces.insert(Arc::clone(namespace), [0, 1].map(|it| own[it] + more[it]));
+            self.change(accounts, |amount| [0, 1].map(|it| amount[it] + more[it]));
         }
         fits
     }
 
-    fn release(&mut self, namespace: &str, held: Amount) {
-        let Some(own) = self.namespaces.get_mut(namespace) else { return };
-        [*own, self.total] = [*own, self.total].map(|amount| [0, 1].map(|it| amount[it] - held[it]));
-        if *own == [0; 2] {
-            self.namespaces.remove(namespace);
+    fn release(&mut self, accounts: &[Account; 2], held: Amount) {
+        self.change(accounts, |amount| [0, 1].map(|it| amount[it] - held[it]));
+    }
+
+    fn change(&mut self, accounts: &[Account; 2], change: impl Fn(Amount) -> Amount) {
+        self.total = change(self.total);
+        for account in accounts {
+            let own = change(self.accounts.remove(account).unwrap_or_default());
+            self.accounts.extend((own != [0; 2]).then(|| (account.clone(), own)));
         }
     }
 }
@@ -222,18 +238,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_namespace_gets_half_of_what_the_others_leave() {
-        for max in [[64, 1_000], [1_000, 64]] {
+    fn namespaces_and_clients_get_a_share_of_what_the_others_leave() {
+        let accounts = |(namespace, host): (&str, u8)| {
+            [Account::Namespace(namespace.into()), Account::Client(std::net::IpAddr::from([192, 0, 2, host]).into())]
+        };
+        for max in [[60, 1_000], [1_000, 60]] {
             let mut usage = Usage::default();
-            let fill = |name: &str| (0..100).filter(|_| usage.take(&name.into(), [1, 1], max, 2)).count();
-            assert_eq!(["a", "b", "a"].map(fill), [32, 16, 0]);
-            usage.release("a", [32; 2]);
-            assert_eq!((usage.total, usage.namespaces.len()), ([16; 2], 1));
+            let fill = |sender| (0..100).filter(|_| usage.take(&accounts(sender), [1, 1], max, false)).count();
+            assert_eq!([("a", 1), ("b", 1), ("a", 2), ("a", 3), ("b", 3)].map(fill), [20, 0, 10, 0, 10]);
+            usage.release(&accounts(("b", 3)), [10; 2]);
+            assert_eq!((usage.total, usage.accounts.len()), ([30; 2], 3));
         }
     }
 
     #[test]
     fn bodies_leave_a_sixth_of_the_disk_free() {
-        assert_eq!([50, 12, 9, 1].map(|free: u64| room(60 << 30, free << 30) >> 20), [32_768, 2_048, 256, 128]);
+        assert_eq!([50, 12, 9, 1].map(|free: u64| room(60 << 30, free << 30) >> 20), [32_768, 2_048, 576, 64]);
     }
 }

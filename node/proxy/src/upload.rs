@@ -1,6 +1,7 @@
 //! The body of a request, on its way to a backend. It is buffered, or else streamed with its start
 //! kept for a retry. Trailers are dropped, as in nginx: they would pass by all rules for headers.
 
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
@@ -32,6 +33,7 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// streamed.
 #[doc(alias = "limit")]
 const BUFFERED_LENGTH_MAX: u64 = 256 << 20;
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// A mirror that is further behind is canceled.
 const MIRROR_FRAMES_MAX: usize = 32;
 
@@ -134,19 +136,20 @@ impl Upload {
         &self,
         spools: &'static Spools,
         namespace: &str,
+        client: IpAddr,
         headers: &mut HeaderMap,
     ) -> Result<(), Local> {
         let (Self::Client(Reader { source, .. }), len) = (self, self.size_hint().exact()) else { return Ok(()) };
         if len.is_some_and(|len| len > BUFFERED_LENGTH_MAX) {
             return Ok(());
         }
-        let mut spool = Box::new(spools.start(namespace, len.is_some()));
+        let mut spool = Box::new(spools.start(namespace, client.into(), len.is_some()));
         lock(source).kept = None;
         while !self.is_complete() {
             let data = std::future::poll_fn(|cx| lock(source).poll_client(cx)).await?;
             match spool.push(data.unwrap_or_default()).await {
                 Ok(()) => {}
-                Err(full) if len.is_none() => return Err(refuse(&full)),
+                Err(full) if len.is_none() => return Err(refuse(&full, namespace)),
                 Err(_) => {
                     skep_https::count_refusal("ingress bodies", "streamed");
                     break;
@@ -222,14 +225,18 @@ impl Upload {
     }
 }
 
-fn refuse(full: &Full) -> Local {
+fn refuse(full: &Full, namespace: &str) -> Local {
+    static WARNED: Mutex<Option<Instant>> = Mutex::new(None);
     let reason = match full {
         Full::Size => "size",
         Full::Budget => "full",
         Full::Disk(_) => "disk",
     };
     skep_https::count_refusal("ingress bodies", reason);
-    tracing::debug!(error = ?full, "failed to buffer a request body");
+    if lock(&WARNED).is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
+        *lock(&WARNED) = Some(Instant::now());
+        tracing::warn!(namespace, cause = ?full, "no room to buffer a request body; refusing it");
+    }
     let text = Some(format!("{full}; send Content-Length, or turn off proxy-request-buffering\n"));
     match full {
         Full::Size => Local { text, ..StatusCode::PAYLOAD_TOO_LARGE.into() },

@@ -142,8 +142,10 @@ impl Waker<'_> {
         }
     }
 
-    /// The Ingresses of other namespaces that depend on who owns a host.
+    /// The Ingresses of other namespaces that depend on who owns a host, and those of its own that
+    /// pass it through.
     fn rivals(&self, host: &str, own: &str) {
+        self.users(&format!("Passes/{own}/{host}"));
         let users = self.caches.ingresses_using.get(&format!("Uses/{host}"));
         users
             .iter()

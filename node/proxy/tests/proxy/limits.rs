@@ -113,27 +113,35 @@ pub(crate) async fn a_buffered_body_has_a_length_and_can_be_sent_again() {
 
 pub(crate) async fn a_namespace_has_a_budget_for_bodies() {
     let (mut proxy, backend) = (Proxy::start(json!({})).await, Backend::start(None).await);
-    // That leaves 2,000 KiB for bodies, and 1,000 KiB for one namespace.
+    // That leaves 2,000 KiB for bodies, 1,000 KiB for one namespace, and 666 KiB for one client.
     let disk = Disk(proxy.dir.path().join("root/bodies"));
     mount(Some("tmpfs"), &disk.0, Some("tmpfs"), MsFlags::empty(), Some("size=2400k")).unwrap();
     proxy.serve(&[], json!({"policy": policy(&[])})).await;
-    let mut slow = Client::connect(proxy.address).await;
-    slow.write(format!("PUT / HTTP/1.1\r\nhost: a.test\r\n{CHUNKED}\r\ne1000\r\n{}\r\n", "x".repeat(900 << 10))).await;
-    until(async || disk.used() >= 836 << 10).await;
+    let mut slow = Vec::new();
+    for (host, len) in [(2, 600 << 10), (3, 300 << 10)] {
+        let (mut client, used) = (Client::connect_from(host, proxy.address).await, disk.used());
+        client
+            .write(format!("PUT / HTTP/1.1\r\nhost: a.test\r\n{CHUNKED}\r\n{len:x}\r\n{}\r\n", "x".repeat(len)))
+            .await;
+        until(async || disk.used() + (64 << 10) >= used + len as u64).await;
+        slow.push(client);
+    }
 
     proxy.serve(&[backend.address], json!({"policy": policy(&[])})).await;
     assert_eq!(
-        [proxy.put(CHUNKED, 300).await, proxy.put(CHUNKED, 60).await, proxy.put("", 300).await],
+        [proxy.put(CHUNKED, 360).await, proxy.put(CHUNKED, 60).await, proxy.put("", 300).await],
         ["503", "200", "200"]
     );
     proxy.add(2, "b/web").await;
-    assert_eq!(proxy.put(CHUNKED, 300).await, "200");
-    // Its endpoint is chosen only now.
-    slow.write("0\r\n\r\n").await;
-    assert_has(&slow.line().await, &["200 OK"]);
+    until(async || proxy.put(CHUNKED, 360).await == "200").await;
+    for mut client in slow {
+        // Its endpoint is chosen only now.
+        client.write("0\r\n\r\n").await;
+        assert_has(&client.line().await, &["200 OK"]);
+    }
     until(async || disk.used() == 0).await;
 
-    until(async || proxy.put(CHUNKED, 1_100).await == "413").await;
+    until(async || proxy.put(CHUNKED, 750).await == "413").await;
     assert_eq!(proxy.put("", 3_000).await, "200");
     assert_eq!(proxy.refusals("ingress_bodies", "size").await, 1);
 }

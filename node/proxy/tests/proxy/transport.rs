@@ -37,10 +37,10 @@ pub(crate) async fn no_tenant_replaces_the_default_certificate_of_another() {
     let (mut proxy, [admin, own, other]) = (Proxy::for_ingresses().await, ["admin", "own", "other"].map(Ca::new));
     let part = |object: &str, host, pair| json!({"rank": [1, object], "certificates": certificates(host, pair)});
     proxy.set("ingress-1", part("a/1", "a.test", Default::default())).await;
+    assert!(proxy.get_securely("a.test", None).await.is_some(), "self-signed");
     proxy.set("ingress-2", part("b/1", "*.test", other.issue("a.test"))).await;
     proxy.set("ingress-3", part("b/2", "", other.issue("b.example"))).await;
-    assert!(proxy.get_securely("a.test", None).await.is_some(), "self-signed");
-    assert!(proxy.get_securely("a.test", Some(&other)).await.is_none());
+    assert!(proxy.get_securely("a.test", Some(&other)).await.is_some(), "the class names no default yet");
     assert!(proxy.get_securely("b.example", Some(&other)).await.is_some());
 
     proxy.gateway["certificates"] = certificates("", admin.issue("a.test"));

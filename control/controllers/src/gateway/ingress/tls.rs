@@ -2,19 +2,30 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::networking::v1::IngressSpec;
+use k8s_openapi::api::networking::v1::{Ingress, IngressSpec};
 use kube::ResourceExt as _;
 use skep_httproute::{Backend, Certificate, Listener, Mode, Part, Route, Rule};
 use skep_informer::reference;
-use skep_ingress_annotations::{DEFAULT_CERTIFICATE, default_certificate, passthrough_backend};
+use skep_ingress_annotations::{Annotations, DEFAULT_CERTIFICATE, default_certificate, passthrough_backend};
 
-use super::{Translator, listener, route};
+use super::{Translator, class, listener, route};
 use crate::gateway::budget::Budget;
 use crate::gateway::caches::{Caches, rank};
 use crate::gateway::condition::Problem;
+use crate::gateway::hosts::claimed;
 use crate::gateway::routes::RouteKind;
 use crate::gateway::write::Write;
-use crate::objects::ObjectKey;
+use crate::objects::{ObjectKey, namespace};
+
+/// The index keys for the hosts that an Ingress passes through, or else restricts.
+pub(super) fn index_keys(ingress: &Ingress, annotations: &Annotations) -> Vec<String> {
+    let kind = match annotations.ssl_passthrough {
+        true => "Passes".to_owned(),
+        false if annotations.restricts() => format!("Restricts/{}", class(ingress)),
+        false => return Vec::new(),
+    };
+    claimed(ingress).iter().map(|host| format!("{kind}/{}/{host}", namespace(ingress))).collect()
+}
 
 /// Whether a class names a Secret as its default certificate.
 pub(in crate::gateway) fn is_default_certificate(caches: &Caches, secret: &ObjectKey) -> bool {
@@ -62,10 +73,18 @@ impl Translator<'_> {
         }
         for (host, paths) in by_host {
             let is_owner = part.owned_hosts.binary_search_by(|owned| owned.as_str().cmp(host)).is_ok();
-            let service = match passthrough_backend(host, paths.into_iter(), spec.default_backend.as_ref()) {
-                Ok(backend) if is_owner => backend.service.as_ref(),
-                other => {
-                    let why = other.err().unwrap_or_else(|| "ssl-passthrough is only for the host's owner".to_owned());
+            let restricts =
+                |class| self.caches.ingresses_using.len(&format!("Restricts/{class}/{}/{host}", self.namespace)) > 0;
+            let backend = match passthrough_backend(host, paths.into_iter(), spec.default_backend.as_ref()) {
+                Ok(_) if !is_owner => Err("ssl-passthrough is only for the host's owner".to_owned()),
+                Ok(_) if self.owners.classes.iter().any(restricts) => {
+                    Err("ssl-passthrough would bypass the restrictions of another Ingress".to_owned())
+                }
+                backend => backend,
+            };
+            let service = match backend {
+                Ok(backend) => backend.service.as_ref(),
+                Err(why) => {
                     self.problems.push(Problem::new("AnnotationIgnored", format!("host {host:?}: {why}")));
                     continue;
                 }

@@ -40,6 +40,12 @@ async fn only_the_owner_of_an_exact_host_passes_it_through() {
     assert!(!passed("own.test", "/a", &[]));
     assert!(!passed("own.test", "/", &[("auth-url", "https://login.example.test/")]));
     assert!(!passed("own.test", "/", &[("server-snippet", "deny all;")]));
+    let guard = json!({"metadata": {"annotations": {"nginx.ingress.kubernetes.io/denylist-source-range": "::1"}},
+        "spec": {"ingressClassName": "skep", "rules": [{"host": "own.test"}]}});
+    for (key, is_passed) in [("b/admin", true), ("a/admin", false)] {
+        put(&caches.ingresses, key, guard.clone());
+        assert_eq!(passed("own.test", "/", &[]), is_passed, "{key}");
+    }
 }
 
 #[tokio::test]
