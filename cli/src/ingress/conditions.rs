@@ -82,6 +82,7 @@ pub(super) fn of_path(path: &HTTPIngressPath, matched: &Match, annotations: &Ann
     let why = match path.path_type.as_str() {
         _ if matched.regexes() > 0 && text.is_ascii() && !text.contains(' ') => return None,
         _ if matched.regexes() > 0 => "spaces and non-ASCII characters match only if they are percent-encoded",
+        "Exact" if is_pattern(text) => "is matched literally, because its type is Exact",
         _ if is_pattern(text) => "is matched literally; a regular expression needs use-regex on this Ingress",
         "Exact" if annotations.is_regex(text, false) => "matches only this path, but ingress-nginx also longer ones",
         "ImplementationSpecific" if !restricts && !text.ends_with('/') => {

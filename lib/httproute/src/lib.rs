@@ -39,5 +39,5 @@ pub use part::{
     Backend, BackendTls, Certificate, ClientValidation, Frontend, Listener, Mirror, Mode, NAMESPACE, PART_KEY,
     PROXY_ANNOTATION, PROXY_PORTS, Part, REPORT_ANNOTATION, Report, Route, Rule, Socket, Target,
 };
-pub use path::{is_resolved, normalize};
+pub use path::{canonical, is_resolved, normalize};
 pub use table::{MATCH_STEPS_MAX, Open, Table, Unrouted};

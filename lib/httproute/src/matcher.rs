@@ -133,7 +133,8 @@ impl Match {
         // A restriction must cover all that it may in ingress-nginx, where `use-regex` of one
         // Ingress applies to the whole host.
         let kind = match path_type {
-            "Exact" if !(use_regex && is_pattern(path)) => "Exact",
+            // Other special characters may be meant literally.
+            "Exact" if !(use_regex && (path.contains(".*") || path.contains(".+"))) => "Exact",
             _ if use_regex || (restricts && is_pattern(path)) => PREFIX_REGEX,
             "ImplementationSpecific" if restricts => STRING_PREFIX,
             _ => "PathPrefix",

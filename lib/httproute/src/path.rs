@@ -46,7 +46,8 @@ pub fn is_resolved(path: &str) -> bool {
 /// The form in which paths are compared, as in nginx: also without escapes of `/` and of other
 /// characters that a path may have, and without repeated slashes. A backend that decodes more than
 /// the proxy thus never gets a path that belongs to another rule. `path` is normalized.
-pub(crate) fn canonical(path: &str) -> Cow<'_, str> {
+#[must_use]
+pub fn canonical(path: &str) -> Cow<'_, str> {
     if path.bytes().all(is_plain) && !path.contains("//") {
         return path.into();
     }

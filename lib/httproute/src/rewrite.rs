@@ -52,7 +52,7 @@ fn expand(template: &str, groups: &[String], request: &Parts, variables: &Variab
     }
     if let Some(query) = query {
         // Groups are decoded, and what the client has escaped must not become a separator.
-        let was_escaped = variables.path.contains(['%', '+']);
+        let was_escaped = request.uri.path().contains(['%', '+']);
         let value = |name: &str| match group(groups, name) {
             Some(it) if was_escaped => Some(it.replace('&', "%26").replace('+', "%2B").replace(';', "%3B").into()),
             Some(it) => Some(it.into()),

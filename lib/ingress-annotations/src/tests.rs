@@ -124,3 +124,9 @@ fn a_canary_pattern_has_a_budget() {
     };
     assert_eq!([r"(?i)^[\w-]{1,64}$", &"a".repeat(700), &"a".repeat(1_000)].map(is_refused), [false, false, true]);
 }
+
+#[test]
+fn replaced_variables_have_a_limit() {
+    let fits = |template| substitute(template, |_| Some("x".repeat(32 << 10).into())).is_some();
+    assert_eq!(["$a", "/$a"].map(fits), [true, false]);
+}

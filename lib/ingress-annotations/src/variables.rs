@@ -11,6 +11,10 @@ use crate::value::{Parsed, text};
 /// The variables in one annotation of an Ingress. With more, the annotation is invalid.
 #[doc(alias = "limit")]
 const VARIABLES_MAX: usize = 9;
+/// An annotation of an Ingress after its variables are replaced. With a longer one, a rewrite, a
+/// redirect or an authentication fails, and `upstream-hash-by` does not apply.
+#[doc(alias = "limit")]
+const EXPANDED_BYTES_MAX: usize = 32 << 10;
 
 /// A request as the client sent it, except for its headers.
 #[derive(Clone, Copy, Debug, Default)]
@@ -27,7 +31,7 @@ pub struct Variables<'a> {
     pub port: u16,
     /// `$request_uri`
     pub target: &'a str,
-    /// `$uri`: the normalized path.
+    /// `$uri`: the path in the form that rules match.
     pub path: &'a str,
     /// `$remote_addr`
     pub client: Option<IpAddr>,
@@ -43,7 +47,8 @@ fn cookies(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     headers.get_all(COOKIE).iter().flat_map(|list| list.as_bytes().split(|byte| *byte == b';')).map(<[u8]>::trim_ascii)
 }
 
-/// Replaces each `$name`, `${name}` and `$1` to `$9`. `None` if one has no value.
+/// Replaces each `$name`, `${name}` and `$1` to `$9`. `None` if one has no value, or if the result
+/// is too long.
 pub fn substitute<'a>(template: &str, mut value: impl FnMut(&str) -> Option<Cow<'a, str>>) -> Option<String> {
     let mut pieces = template.split('$');
     let mut text = pieces.next()?.to_owned();
@@ -55,6 +60,9 @@ pub fn substitute<'a>(template: &str, mut value: impl FnMut(&str) -> Option<Cow<
             _ => piece.split_at(end),
         };
         text.extend([&value(name)?, rest]);
+        if text.len() > EXPANDED_BYTES_MAX {
+            return None;
+        }
     }
     Some(text)
 }
@@ -84,7 +92,7 @@ pub(crate) fn with_variables(value: &str, is_allowed: impl Fn(&str) -> bool) -> 
 }
 
 impl<'a> Variables<'a> {
-    /// Replaces the variables. `None` if one is unknown.
+    /// Replaces the variables. `None` if one is unknown, or if the result is too long.
     #[must_use]
     pub fn expand(&self, template: &str, headers: &'a HeaderMap) -> Option<String> {
         substitute(template, |name| self.get(name, headers))

@@ -37,7 +37,7 @@ pub(crate) fn admit(routed: &Routed<'_>, headers: &HeaderMap, exchange: &mut Exc
         if let Some((status, location)) = &policy.redirect {
             return Err(Local::redirect(*status, routed.original.expand(location, headers)));
         }
-        if let Some(root) = policy.app_root.as_ref().filter(|_| routed.original.path.bytes().all(|it| it == b'/')) {
+        if let Some(root) = policy.app_root.as_ref().filter(|_| routed.original.path == "/") {
             let Variables { scheme, authority, .. } = routed.original;
             return Err(Local::redirect(302, Some(format!("{scheme}://{authority}{root}"))));
         }

@@ -58,7 +58,7 @@ fn cookie(service: &str, address: SocketAddr) -> u64 {
     hash(&format!("{service} {address}"))
 }
 
-fn hash(text: &str) -> u64 {
+pub(crate) fn hash(text: &str) -> u64 {
     let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
     digest.as_ref().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
@@ -73,10 +73,9 @@ impl Group {
         self.all.binary_search_by_key(&cookie, |(cookie, _)| *cookie).ok()
     }
 
-    /// The position of the endpoint for a key, which is the same in all proxies. With rendezvous
+    /// The position of the endpoint for a hash, which is the same in all proxies. With rendezvous
     /// hashing, a change moves only the keys of the endpoints that come or go.
-    pub(crate) fn position_of_key(&self, key: &str) -> Option<usize> {
-        let key = hash(key);
+    pub(crate) fn position_of_key(&self, key: u64) -> Option<usize> {
         let score = |cookie: u64| {
             let mixed = (cookie ^ key).wrapping_mul(0xBF58_476D_1CE4_E5B9);
             (mixed ^ (mixed >> 31)).wrapping_mul(0x94D0_49BB_1331_11EB)

@@ -19,7 +19,7 @@ use skep_ingress_annotations::{Variables, cookie};
 
 use crate::connection::Connection;
 use crate::download::{Download, Timer};
-use crate::endpoints::Group;
+use crate::endpoints::{Group, hash};
 use crate::exchange::Exchange;
 use crate::implicit::{self, Received};
 use crate::state::{Proxy, State};
@@ -48,8 +48,6 @@ pub(crate) struct Routed<'a> {
     pub(crate) original: Variables<'a>,
     /// The normalized path and the query.
     pub(crate) normal_target: &'a str,
-    /// The value of `upstream-hash-by`.
-    hash_key: Option<String>,
 }
 
 /// A response of the proxy itself.
@@ -146,6 +144,7 @@ async fn route(
     });
     let [target, normal_target] =
         [restored.as_ref().unwrap_or(&uri), &uri].map(|uri| uri.path_and_query().map_or("/", |it| it.as_str()));
+    let path = if is_ingress { skep_httproute::canonical(uri.path()) } else { uri.path().into() };
     let method = head.method.clone();
     let original = Variables {
         method: method.as_str(),
@@ -154,12 +153,11 @@ async fn route(
         authority: authority.as_str(),
         port: sender.port,
         target,
-        path: uri.path(),
+        path: &path,
         client: Some(sender.address),
     };
-    let hash_key = matched.policy().and_then(|policy| original.expand(policy.hash_by.as_ref()?, &head.headers));
     let pool = &exchange.connection.port.worker.pool;
-    let routed = Routed { proxy, pool, matched, gateway, original, normal_target, hash_key };
+    let routed = Routed { proxy, pool, matched, gateway, original, normal_target };
     let (is_head, origin) = (head.method == Method::HEAD, head.headers.get(header::ORIGIN).cloned());
     let own = Origin { scheme: sender.scheme, host: &host, port: sender.port };
     let served = routed.serve(head, body, own, exchange, upgrade);
@@ -182,12 +180,14 @@ impl Routed<'_> {
         upgrade: &mut Option<[OnUpgrade; 2]>,
     ) -> Result<Response<Download>, Local> {
         let is_allowed = access::admit(self, &head.headers, exchange)?;
+        let hash_by = self.matched.policy().and_then(|policy| policy.hash_by.as_ref());
+        let key = hash_by.and_then(|template| self.original.expand(template, &head.headers)).map(|text| hash(&text));
         let answer = self.matched.rewrite(head, &self.original).or_else(|| self.matched.filter_request(head, own));
         if let Some(response) = answer {
             return Ok(response.map(|()| Download::default()));
         }
         let cookies = access::authenticate(self, head, is_allowed).await?;
-        let mut response = self.forward(head, body, exchange, upgrade).await?;
+        let mut response = self.forward(head, body, key, exchange, upgrade).await?;
         for cookie in cookies {
             response.headers_mut().append(header::SET_COOKIE, cookie);
         }
@@ -198,6 +198,7 @@ impl Routed<'_> {
         &self,
         head: &mut http::request::Parts,
         body: Incoming,
+        key: Option<u64>,
         exchange: &mut Exchange,
         upgrade: &mut Option<[OnUpgrade; 2]>,
     ) -> Result<Response<Download>, Local> {
@@ -226,7 +227,7 @@ impl Routed<'_> {
         exchange.send_span(&mut head.headers);
         let (head, endpoints) = (
             Head { method: take(&mut head.method), uri: take(&mut head.uri), headers: take(&mut head.headers) },
-            group.next(sticky.or_else(|| group.position_of_key(self.hash_key.as_ref()?))),
+            group.next(sticky.or_else(|| group.position_of_key(key?))),
         );
         upload.set_may_pause(is_grpc && is_http2 && dial.http2);
         // If this future is dropped, so is the client's body.

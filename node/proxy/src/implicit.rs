@@ -50,6 +50,7 @@ impl Received {
         // Signatures cover the spelling of a path. Without dot segments, it decodes to the path
         // that was matched.
         if self.uri.path() != head.uri.path()
+            && !escapes_alphanumeric(self.uri.path())
             && let Some(target) = self.uri.path_and_query().filter(|target| is_resolved(target.path()))
         {
             head.uri = target.clone().into();
@@ -70,6 +71,12 @@ impl Received {
             headers.insert(&REQUEST_ID, request_id());
         }
     }
+}
+
+/// No client needs such escapes, and a backend that routes before it decodes would misread them.
+fn escapes_alphanumeric(path: &str) -> bool {
+    let mut bytes = path.split('%').skip(1).filter_map(|rest| u8::from_str_radix(rest.get(..2)?, 16).ok());
+    bytes.any(|byte| byte.is_ascii_alphanumeric())
 }
 
 /// 32 hexadecimal digits. Each `RandomState` has another key, and needs no system call.

@@ -29,6 +29,7 @@ pub(crate) async fn only_ingresses_get_the_behavior_of_nginx() {
     }
     let lines = "x-request-id: mine\r\nmy_header: 1\r\nconnection: upgrade\r\nupgrade: other\r\n";
     assert_has(&ingress.get("/a/../b%7E", lines).await, &["GET /b~ ", "> x-request-id: mine\n", "my_header"]);
+    assert_has(&ingress.get("/%62", "").await, &["GET /b "]);
     assert_ne!(ingress.get("/", "").await, ingress.get("/", "").await, "request IDs differ");
 
     ingress.serve(&[backend.address], json!({"policy": {"drops_underscores": true, "hsts": "max-age=1"}})).await;
