@@ -78,12 +78,16 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Send + 'static, port: u16, 
     reader.read_line(&mut line).await?;
     // hyper refuses these characters in a query.
     let reader = std::io::Cursor::new(line.replace(['"', '>'], "")).chain(reader);
-    let service = hyper::service::service_fn(|request: Request<Incoming>| {
-        let target = request.uri().path_and_query().unwrap();
-        let line = match request.uri().authority() {
-            Some(host) => format!("{} {target} HTTP/2.0\n> host: {host}", request.method()),
-            None => line.trim().to_owned(),
-        };
+    let service = hyper::service::service_fn(|mut request: Request<Incoming>| {
+        let mut line = line.trim().to_owned();
+        if request.version() == http::Version::HTTP_2 {
+            line = format!("{} {} HTTP/2.0", request.method(), request.uri().path_and_query().unwrap());
+            // nginx sends `Host` instead of `:authority`, and a length if it has the whole body.
+            let host =
+                request.uri().host().map(|host| (http::header::HOST, http::HeaderValue::from_str(host).unwrap()));
+            request.headers_mut().extend(host);
+            request.headers_mut().remove("content-length");
+        }
         respond(request, format!("> {transport}\n> {line}\n"), port)
     });
     let mut server = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
@@ -102,7 +106,7 @@ async fn respond(request: Request<Incoming>, mut text: String, port: u16) -> Res
         Some("auth" | "auth-request") if head.headers.contains_key("cookie") => response.header("remote-user", "ann"),
         Some("auth" | "auth-request") => response.status(401),
         Some("long-header") => response.header("x-token", "x".repeat(10_000)),
-        Some("login") if head.uri.authority().is_none() => response
+        Some("login") => response
             .status(302)
             .header("location", format!("http://{host}/home"))
             .header("set-cookie", "a=b; Path=/x; Domain=inside"),
