@@ -8,7 +8,6 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1 as core;
-use kube::config::Kubeconfig;
 use kube::{Api, Client};
 use serde_json::json;
 use skep_server::{ServerEntry, StoreOptions};
@@ -223,7 +222,7 @@ pub(super) fn readiness(node: &core::Node) -> Result<()> {
 }
 
 pub(super) async fn client(kubeconfig: &Path) -> Result<Client> {
-    crate::admin::client(Kubeconfig::read_from(kubeconfig)?).await
+    crate::admin::client(skep_kubeconfig::read(Some(kubeconfig))?).await
 }
 
 pub(super) async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {

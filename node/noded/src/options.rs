@@ -11,7 +11,7 @@ use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::Taint;
 use skep_bpf::{MapSizes, Timeouts, Xdp};
 use skep_cri::CgroupDriver;
-use skep_kubelet::{CredentialProviders, EvictionOptions, ResourceOptions, SecurityOptions};
+use skep_kubelet::{CredentialProviders, EvictionOptions, PullOptions, ResourceOptions, SecurityOptions};
 use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation};
 use skep_network::StubDomain;
 use skep_observe::FlowExport;
@@ -118,6 +118,8 @@ pub struct Options {
     pub check_pod: skep_kubelet::CheckPod,
     /// Image credential provider plugins.
     pub credential_providers: Option<CredentialProviders>,
+    /// The settings for image pulls.
+    pub pulls: PullOptions,
     /// Whether pods, network and containerd stop with the daemon. Otherwise the next daemon adopts
     /// them.
     pub teardown: bool,
@@ -183,6 +185,7 @@ impl Default for Options {
             manifests_dir: None,
             check_pod: |_| Ok(Vec::new()),
             credential_providers: None,
+            pulls: PullOptions::default(),
             teardown: false,
             shutdown_stages: BTreeMap::new(),
             outside_runtime: None,
@@ -244,12 +247,20 @@ impl Options {
         self.cgroup_driver.node_cgroup(&self.name)
     }
 
+    /// The cluster's names and addresses that the node knows, as a value for `NO_PROXY`.
+    pub(crate) fn no_proxy(&self) -> String {
+        let ranges = self.service_cidrs.iter().chain(&self.pod_cidrs).map(ToString::to_string);
+        let domains = [".svc".to_owned(), format!(".{}", self.cluster_domain)];
+        ranges.chain(self.node_ips.iter().map(ToString::to_string)).chain(domains).collect::<Vec<_>>().join(",")
+    }
+
     /// The options of the node's own containerd.
     pub(crate) fn containerd(&self) -> skep_cri::Options {
         let cni = self.cni();
         skep_cri::Options {
             handlers: self.runtime_handlers.clone(),
             mirrors: self.registry_mirrors.clone(),
+            environment: skep_outbound::variables_for_child(&self.no_proxy()),
             cni_bin_dir: cni.bin_dir,
             cni_conf_dir: cni.conf_dir,
             has_host_netns_dir: self.host_paths,

@@ -5,18 +5,19 @@ const END_TO_END: [&str; 7] = [
     // systemd, a browser and routers.
     "test(/^(systemd|dashboard|bgp|racks)::/)",
     // Other projects' clients and servers.
-    "test(/^(applications|clients|operators|proxy|runtime)::/)",
+    "test(/^(applications|clients|operators|proxy|runtime|ingress::published)::/)",
     // The rest need a cluster of their own. These stop, kill or freeze its daemons.
     "test(/^(drain|node|node_limits|rollouts|servers|upgrade|usual_paths)::/) | test(/^containerd_that_dies/) \
      | test(/^network_policy_denies/) | test(cluster_policy::a_domain_name) | test(devices::containers_get) \
      | test(dns::names_outlive) | test(faults::a_cluster_whose) | test(/^fleet::(nodes_outlive|a_services_port)/) \
-     | test(ingress::proxies_outlive) | test(inspect::tables_are_read) | test(layer2::another_node)",
+     | test(ingress::proxies_outlive) | test(inspect::tables_are_read) | test(layer2::another_node) \
+     | test(/^outage::/)",
     // These replace or revoke its credentials.
-    "test(/^rotation::/) | test(security::a_revoked) | test(fleet::joining)",
+    "test(/^rotation::/) | test(/^security::a_(revoked|restore)/) | test(fleet::joining)",
     // These fill its disk, its memory or its CPUs.
     "test(/^faults::.*full_disk/) | test(/^(room|pods::containers)::/)",
     // These start it with other flags, or with another clock.
-    "test(/^(clock|clouds|conntrack)::/) | test(/^policy_preview::a_(node_)?policy/) | test(dns::every_pod) \
+    "test(/^(clock|clouds|conntrack|http_proxy)::/) | test(/^policy_preview::a_(node_)?policy/) | test(dns::every_pod) \
      | test(ingress::auth_urls_reach)",
     // These need another network.
     "test(balancing::weights) | test(/^fleet::(pods_reach_each_other_through|a_cluster_of_ipv6)/)",

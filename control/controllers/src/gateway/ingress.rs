@@ -1,5 +1,7 @@
 //! Ingresses. They share two listeners and one address.
 
+pub(super) mod tls;
+
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -37,7 +39,7 @@ const CHALLENGES: &str = "/.well-known/acme-challenge/";
 const WARNINGS_MAX: usize = 16;
 
 fn listener(tls: bool) -> Listener {
-    let socket = Socket { gateway: "ingresses".to_owned(), port: if tls { 443 } else { 80 } };
+    let socket = Socket { gateway: Socket::INGRESSES.to_owned(), port: if tls { 443 } else { 80 } };
     Listener { socket, hostname: String::new(), tls, mode: Mode::Http, owner: String::new() }
 }
 
@@ -57,8 +59,7 @@ fn own_classes(caches: &Caches) -> Vec<String> {
         class.spec.as_ref().is_some_and(|spec| spec.controller.as_deref() == Some(GATEWAY_CONTROLLER))
     };
     let all = caches.ingress_classes.all();
-    let defaults = all.iter().filter(|class| class.annotations().get(DEFAULT_CLASS).is_some_and(|it| it == "true"));
-    let newest = defaults.min_by_key(|class| (std::cmp::Reverse(class.creation_timestamp()), class.name_any()));
+    let newest = default_class(&all);
     all.iter()
         .filter(is_own)
         .map(|class| class.name_any())
@@ -66,12 +67,32 @@ fn own_classes(caches: &Caches) -> Vec<String> {
         .collect()
 }
 
+fn default_class(all: &[Arc<IngressClass>]) -> Option<&Arc<IngressClass>> {
+    let defaults = all.iter().filter(|class| class.annotations().get(DEFAULT_CLASS).is_some_and(|it| it == "true"));
+    defaults.min_by_key(|class| (std::cmp::Reverse(class.creation_timestamp()), class.name_any()))
+}
+
+/// The Ingress's annotations, with the settings of its class. [`edge`] reports invalid settings.
+fn annotations(caches: &Caches, ingress: &Ingress) -> Annotations {
+    let class = match class(ingress) {
+        "" => default_class(&caches.ingress_classes.all()).cloned(),
+        name => caches.ingress_classes.get(&ObjectKey::new("", name)),
+    };
+    let mut annotations = Annotations::parse(ingress.annotations());
+    if let Some(class) = class {
+        annotations.inherit(class.annotations());
+    }
+    annotations
+}
+
 /// The index keys: the class, once more if it has TLS, the hosts, and the Secrets and Services.
 pub(super) fn uses(ingress: &Ingress) -> Vec<String> {
     let (class, namespace) = (class(ingress), namespace(ingress));
     let mut keys = vec![format!("IngressClass/{class}")];
     keys.extend(hosts::index_keys(ingress));
-    let Annotations { auth_secret, policy, .. } = Annotations::parse(ingress.annotations());
+    let parsed = Annotations::parse(ingress.annotations());
+    keys.extend(tls::index_keys(ingress, &parsed));
+    let Annotations { auth_secret, policy, ssl_passthrough, .. } = parsed;
     if let Some(secret) = auth_secret {
         keys.extend([ON_DEMAND.to_owned(), format!("Secret/{}", secret_key(&secret, namespace))]);
     }
@@ -79,8 +100,9 @@ pub(super) fn uses(ingress: &Ingress) -> Vec<String> {
     keys.extend(server.map(|(name, namespace)| format!("Service/{namespace}/{name}")));
     keys.extend(server.map(|(_, namespace)| format!("ReferenceGrant/{namespace}")));
     let Some(spec) = &ingress.spec else { return keys };
+    keys.extend((ssl_passthrough || spec.tls.iter().flatten().next().is_some()).then(|| format!("TLS/{class}")));
     for secret in spec.tls.iter().flatten().filter_map(|tls| tls.secret_name.as_ref()) {
-        keys.extend([format!("TLS/{class}"), format!("Secret/{namespace}/{secret}")]);
+        keys.push(format!("Secret/{namespace}/{secret}"));
     }
     let paths = spec.rules.iter().flatten().flat_map(|rule| &rule.http).flat_map(|http| &http.paths);
     let services = paths.map(|path| &path.backend).chain(&spec.default_backend).flat_map(|backend| &backend.service);
@@ -98,6 +120,12 @@ fn edge(caches: &Caches, classes: &[String], writes: &mut Vec<Write>) -> Edge {
     let mut classes: Vec<_> =
         classes.iter().filter_map(|it| caches.ingress_classes.get(&ObjectKey::new("", it))).collect();
     classes.sort_by_cached_key(|class| rank(&class.metadata));
+    for class in &classes {
+        for why in Annotations::default().inherit(class.annotations()) {
+            let problem = Problem::new("InvalidParameters", format!("{why}; the setting is ignored"));
+            writes.push(Write::Warning(Box::new(reference(&**class)), problem));
+        }
+    }
     let parse = |class: &Arc<IngressClass>| {
         Edge::parse(class.annotations()).unwrap_or_else(|why| {
             let problem = Problem::new("InvalidParameters", format!("{why}; the former settings stay"));
@@ -119,6 +147,7 @@ pub(super) fn plan_listeners(caches: &Caches) -> Vec<Write> {
     let (mut writes, mut part) =
         (Vec::new(), Part { listeners: wanted.map(|(_, tls)| listener(tls)).collect(), ..Part::default() });
     part.frontend.edge = edge(caches, &classes, &mut writes);
+    writes.extend(tls::plan_default_certificate(caches, &classes, &mut part));
     let exposure =
         Exposure { sockets: part.listeners.iter().map(|it| it.socket.clone()).collect(), ..Default::default() };
     writes.extend(plan_part(caches, &Key::Ingresses, Some(&part).filter(|part| !part.listeners.is_empty())));
@@ -146,7 +175,7 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey) -> Vec<Write> {
         caches,
         namespace: &object.namespace,
         owners: Owners { caches, classes: &classes, namespace: &object.namespace },
-        annotations: Annotations::parse(ingress.annotations()),
+        annotations: annotations(caches, &ingress),
         is_refused: false,
         problems: Vec::new(),
         backends: Backends::new(caches),
@@ -221,19 +250,29 @@ impl Translator<'_> {
             spent.map_err(|problem| problem.at(format!("spec.rules[{index}]")))?;
             part.routes.push(route);
         }
+        // `app-root` is for the whole host, also if no path of this Ingress matches `/`.
+        if part.policy.app_root.is_some() && part.policy.canary.is_none() {
+            let root =
+                Rule { matches: vec![Match::of_ingress_unchecked("/", "Exact", false, false)], ..Rule::default() };
+            // Rules without a host are shared with other namespaces.
+            let route = route(hosts.iter().filter(|host| !host.is_empty()).cloned().collect(), vec![root]);
+            self.backends.budget.spend(&route)?;
+            part.routes.extend(Some(route).filter(|route| !route.hostnames.is_empty()));
+        }
         if let Some(backend) = &spec.default_backend {
             let route = route(hosts, vec![self.forward(Vec::new(), backend)]);
             self.backends.budget.spend(&route).map_err(|problem| problem.at("spec.defaultBackend"))?;
             part.routes.push(route);
         }
-        Ok(())
+        self.passthrough(spec, part)
     }
 
     /// The routes of an Ingress that exceeds a limit: its paths, unchecked and without backends.
     fn unserved(&self, spec: &IngressSpec) -> Vec<Route> {
-        let (use_regex, restricts) = (self.annotations.use_regex, self.annotations.restricts());
+        let restricts = self.annotations.restricts();
         let of_path = |path: &HTTPIngressPath| {
             let text = path.path.as_deref().unwrap_or_default();
+            let use_regex = self.annotations.is_regex(text, restricts);
             let one = Match::of_ingress_unchecked(text, &path.path_type, use_regex, restricts);
             Rule { matches: vec![one], ..Rule::default() }
         };
@@ -262,28 +301,26 @@ impl Translator<'_> {
         all_hosts: &[String],
         by_wildcard: &HashMap<String, Vec<&String>>,
     ) -> Result<(), Problem> {
-        let message = "spec.tls: secretName is required, as there is no default certificate";
-        let secret = tls.secret_name.as_ref().ok_or_else(|| Problem::new("InvalidCertificateRef", message));
-        let secret = secret.map(|name| ObjectKey::new(self.namespace, name));
-        match secret.and_then(|secret| self.certificates.load(self.caches, &mut self.backends.budget, &secret)) {
-            Ok(number) => {
-                let named: BTreeSet<&String> =
-                    tls.hosts.as_deref().filter(|named| !named.is_empty()).unwrap_or(all_hosts).iter().collect();
-                // Many namespaces may have a certificate for a wildcard. Each host gets its
-                // owner's.
-                let covered = named.iter().filter_map(|name| by_wildcard.get(*name)).flatten().copied();
-                let mut served: BTreeSet<&String> = covered.collect();
-                served.extend(named.iter().filter(|host| self.owners.check(host).is_ok()));
-                for host in served {
-                    self.certificates.serve(
-                        &mut self.backends.budget,
-                        number,
-                        (listener(true).socket, host.clone()),
-                    )?;
-                }
+        let secret = tls.secret_name.as_ref().filter(|name| !name.is_empty());
+        let load = |name: &String| {
+            self.certificates.load(self.caches, &mut self.backends.budget, &ObjectKey::new(self.namespace, name))
+        };
+        let number = match secret.map(load) {
+            Some(Ok(number)) => number,
+            Some(Err(problem)) if self.backends.budget.is_spent() => return Err(problem),
+            unusable => {
+                self.problems.extend(unusable.and_then(Result::err));
+                self.certificates.load_default()
             }
-            Err(problem) if self.backends.budget.is_spent() => return Err(problem),
-            Err(problem) => self.problems.push(problem),
+        };
+        let named: BTreeSet<&String> =
+            tls.hosts.as_deref().filter(|named| !named.is_empty()).unwrap_or(all_hosts).iter().collect();
+        // Many namespaces may have a certificate for a wildcard. Each host gets its owner's.
+        let covered = named.iter().filter_map(|name| by_wildcard.get(*name)).flatten().copied();
+        let mut served: BTreeSet<&String> = covered.collect();
+        served.extend(named.iter().filter(|host| self.owners.check(host).is_ok()));
+        for host in served {
+            self.certificates.serve(&mut self.backends.budget, number, (listener(true).socket, host.clone()))?;
         }
         Ok(())
     }
@@ -393,7 +430,7 @@ impl Translator<'_> {
         if self.is_refused {
             return rule;
         }
-        let Annotations { cors, upstream_host, backend_protocol, .. } = &self.annotations;
+        let Annotations { cors, backend_protocol, .. } = &self.annotations;
         let service =
             backend.service.as_ref().ok_or_else(|| Problem::new("InvalidKind", "a backend must be a Service"));
         let target = service.and_then(|service| {
@@ -411,8 +448,8 @@ impl Translator<'_> {
             target: target.map_err(|it| self.problems.push(it)).ok(),
             ..Backend::default()
         });
-        rule.filters
-            .extend(cors.clone().map(Filter::of_cors).into_iter().chain(upstream_host.clone().map(Filter::of_host)));
+        let host = backend.service.as_ref().and_then(|it| self.annotations.upstream_host_of(self.namespace, &it.name));
+        rule.filters.extend(cors.clone().map(Filter::of_cors).into_iter().chain(host.map(Filter::of_host)));
         rule
     }
 }

@@ -17,3 +17,9 @@
   - host-namespaces oci.main.process.env
 - reason: If the deadline passes while the sandbox is created, Skep tries no container. The kubelet finishes its sync first.
   facts: ["deadline event.Warning.ErrImageNeverPull.*", "deadline event.Warning.Failed.*"]
+- reason: Under the kubelet, one pod's pull with a Secret takes a preloaded image away from the other pods.
+  facts: ["preloaded-and-pulled failed-pull.*"]
+- reason: The kubelet needs a feature gate and containerd 2.1 for image volumes.
+  facts: ["pulled-volume moved-tag.*"]
+- reason: With containerd 1.6, the kubelet does not end a pull that makes no progress.
+  facts: ["stalled-* stalled-pull.12"]
