@@ -475,6 +475,9 @@ fn cni_request(command: &str, pod: &str, netns: &Netns, annotations: &[(&str, &s
 pub(crate) fn plug(switch: &Netns, netns: &Netns, port: &str, addresses: &[IpAddr]) -> Result<()> {
     switch.ip(&["link", "add", port, "type", "veth", "peer", "name", LINK, "netns", netns.name()])?;
     switch.ip(&["link", "set", port, "master", "br0", "up"])?;
+    // Linux solicits no neighbor for a forwarded packet while the interface's link-local address is
+    // tentative, which takes up to two seconds.
+    write_sysctl(netns, &format!("net/ipv6/conf/{LINK}/accept_dad"), "0")?;
     for address in addresses {
         let text = format!("{address}/{}", if address.is_ipv4() { 24 } else { 64 });
         let nodad = if address.is_ipv4() { &[][..] } else { &["nodad"][..] };
