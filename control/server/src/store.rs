@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use skep_apiserver::StoreOverride;
@@ -21,7 +21,8 @@ use tokio_util::sync::CancellationToken;
 use crate::pki::{self, Ca, Phase, Pki};
 use crate::{FOUNDER, discovery, membership, startup};
 
-/// Added to the revision of a restored store. More than any cluster has written since the snapshot.
+/// Added to the revision of a restored store that is ahead of the clock. More than any cluster has
+/// written since the snapshot.
 const REVISIONS_SKIPPED: u64 = 1_000_000_000;
 
 /// The key in an external etcd that holds the CA hash of the cluster that owns it.
@@ -280,12 +281,19 @@ pub fn restore_store(snapshot: &Path, state_dir: &Path, keep_revision: bool) -> 
         let mut header = skep_etcd::snapshot::records(snapshot, put)?;
         if !keep_revision {
             // Clients that know later revisions are told to relist.
-            header.revision += REVISIONS_SKIPPED;
+            header.revision = unused_revision(header.revision, SystemTime::now());
             header.compact_revision = header.revision;
         }
         Ok(header)
     });
     restored.with_context(|| format!("restore {}", snapshot.display()))
+}
+
+/// A revision that no client has seen, even after an earlier restore of the same snapshot: the Unix
+/// time in microseconds, which grows faster than any store's revision and fits into an `f64`.
+fn unused_revision(last: u64, now: SystemTime) -> u64 {
+    let micros = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros();
+    u64::try_from(micros).ok().filter(|micros| *micros > last).unwrap_or(last.saturating_add(REVISIONS_SKIPPED))
 }
 
 /// The socket on which the embedded store serves etcd's API to this machine's administrator.
@@ -488,8 +496,16 @@ mod tests {
         let mut watch = client.watch("a".into(), None, revision + 2);
         let ended = futures::StreamExt::next(&mut watch).await.unwrap();
         assert!(matches!(ended, Err(skep_store::StoreError::Compacted { .. })), "{ended:?}");
-        assert_eq!(client.txn(put("b")).await.unwrap().revision, revision + REVISIONS_SKIPPED + 1);
+        assert!(client.txn(put("b")).await.unwrap().revision > revision + REVISIONS_SKIPPED);
         stop().await;
+    }
+
+    #[test]
+    fn a_second_restore_of_a_snapshot_repeats_no_revision() {
+        let at = |seconds| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).unwrap();
+        let first = unused_revision(7, at(1_800_000_000));
+        assert_eq!(unused_revision(7, at(1_800_000_001)), first + 1_000_000);
+        assert_eq!(unused_revision(first, at(0)), first + REVISIONS_SKIPPED, "the clock was reset");
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -155,8 +155,6 @@ fn a_restore_keeps_later_revocations_and_later_nodes_can_be_revoked() -> Result<
         fs::remove_dir_all(state.join("store"))?;
         if !has_ledger {
             fs::remove_file(&ledger)?;
-            // A second restore reuses the revisions of the first, so the node would not relist.
-            test.fleet.kill_node(node)?;
         }
         let advice = snapshot(&test, "restore")?;
         assert!(advice.contains(if has_ledger { "stay in force (3," } else { "are valid again" }), "{advice}");
@@ -164,8 +162,6 @@ fn a_restore_keeps_later_revocations_and_later_nodes_can_be_revoked() -> Result<
         if has_ledger {
             test.wait_for(&["issuedcertificates"], |rows| rows.contains("idle"))?;
             test.wait_for(REVOKED, |rows| rows.contains("early") && rows.contains("late"))?;
-        } else {
-            test.fleet.start_node(node, &[])?;
         }
         for (user, is_revoked) in [("early", has_ledger), ("late", has_ledger), ("idle", false)] {
             assert_eq!(is_refused(&test, user, &[])?, is_revoked, "{user}");
