@@ -8,7 +8,7 @@ mod load;
 mod proxies;
 
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
@@ -25,6 +25,7 @@ const SKEP: &str = "skep";
 const NGINX: &str = "nginx";
 const HAPROXY: &str = "haproxy";
 const PEER: &str = "peer";
+const FORMER: &str = "skep-former";
 /// The size of a large routing table.
 const ROUTES: usize = 5_000;
 const PREFIXES_PER_HOST: usize = 5;
@@ -52,6 +53,9 @@ struct Flags {
     /// Skip the case `change`, which starts a cluster.
     #[arg(long)]
     no_cluster: bool,
+    /// An earlier `skep` binary to compare with.
+    #[arg(long, value_name = "BINARY")]
+    former: Option<PathBuf>,
     /// The number of rounds after the warm-up.
     #[arg(long, default_value_t = 6)]
     rounds: usize,
@@ -116,6 +120,7 @@ pub(crate) fn run(profile: Profile, peer: Option<&Path>, own: &[OsString], resul
         Aim::new(SKEP, "requests_over_one_route").at_least(0.95),
         Aim::new(SKEP, "change_time").at_most(30.0),
     ];
+    results.aims.extend(flags.former.map(|_| Aim::new(SKEP, "requests").over(FORMER).at_least(1.0)));
     for case in cases {
         for (metric, title) in [("requests", "Requests per second"), ("request_cpu", "CPU time per request")] {
             let (name, title) = (format!("{metric}-{}", case.name()), format!("{title}: {}", case.name()));
@@ -140,7 +145,10 @@ fn compare(profile: Profile, peer: Option<&Path>, cases: &[Case], flags: &Flags,
     let backend = proxies::backend(&lab)?;
     let mut all = Vec::new();
     for routes in [1].into_iter().chain(cases.contains(&Case::Routes).then_some(ROUTES)) {
-        all.push(proxies::skep(&lab, &build::skep(profile), backend.plain, routes)?);
+        all.push(proxies::skep(&lab, SKEP, &build::skep(profile), backend.plain, routes)?);
+        if let Some(binary) = &flags.former {
+            all.push(proxies::skep(&lab, FORMER, binary, backend.plain, routes)?);
+        }
         all.push(proxies::nginx(&lab, backend.plain, routes)?);
         all.push(proxies::haproxy(&lab, backend.plain, routes)?);
     }

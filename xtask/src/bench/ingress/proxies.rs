@@ -15,7 +15,7 @@ use skep_testkit::{Process, free_ports};
 
 use super::client::{self, Client};
 use super::lab::{CHAIN, KEY, Lab};
-use super::{HAPROXY, NGINX, PEER, PREFIXES_PER_HOST, SKEP, route};
+use super::{HAPROXY, NGINX, PEER, PREFIXES_PER_HOST, route};
 use crate::demo::poll;
 
 const WITHIN: Duration = Duration::from_secs(60);
@@ -77,8 +77,8 @@ pub(super) fn backend(lab: &Lab) -> Result<Proxy> {
 }
 
 /// Starts our proxy, and sends it what the node daemon would: see `node/proxy/src/protocol.rs`.
-pub(super) fn skep(lab: &Lab, binary: &Path, backend: SocketAddr, routes: usize) -> Result<Proxy> {
-    let ([plain, tls], directory) = (addresses(lab)?, lab.path(&format!("skep-{routes}")));
+pub(super) fn skep(lab: &Lab, name: &'static str, binary: &Path, backend: SocketAddr, routes: usize) -> Result<Proxy> {
+    let ([plain, tls], directory) = (addresses(lab)?, lab.path(&format!("{name}-{routes}")));
     fs::create_dir(&directory)?;
     let socket = |port: u16| json!({"gateway": "default/front", "port": port});
     let listeners = [80, 443].map(|port| json!({"socket": socket(port), "hostname": "", "tls": port == 443}));
@@ -106,7 +106,7 @@ pub(super) fn skep(lab: &Lab, binary: &Path, backend: SocketAddr, routes: usize)
     let mut process = spawn(lab, &mut command)?;
     let input = process.child().stdin.as_mut().context("no pipe to the proxy")?;
     lines.iter().try_for_each(|line| input.write_all(format!("{line}\n").as_bytes())).context("configure skep")?;
-    Proxy { name: SKEP, routes, plain, tls, process }.ready(lab)
+    Proxy { name, routes, plain, tls, process }.ready(lab)
 }
 
 pub(super) fn nginx(lab: &Lab, backend: SocketAddr, routes: usize) -> Result<Proxy> {
