@@ -20,6 +20,9 @@ pub enum Error {
     /// The cluster's proxy is invalid.
     #[error("proxy-url")]
     Proxy(#[from] skep_outbound::InvalidProxy),
+    /// The name to verify is invalid.
+    #[error("tls-server-name {0:?} must be a DNS name or an IP address")]
+    ServerName(String),
     /// The credential plugin cannot be started, or has failed. Holds its command.
     #[error("run the credential plugin {0}")]
     Plugin(String, #[source] std::io::Error),

@@ -90,28 +90,44 @@ pub fn infer(paths: Option<&Path>, context: Option<String>) -> Result<Config, Er
     }
 }
 
-/// Unlike kube, Go treats an empty string as unset, and skips line breaks in base64.
+/// Unlike kube, Go treats an empty string as unset, skips line breaks in base64, and requires no
+/// field of a context that is not used.
 fn read_file(file: &Path) -> Result<Kubeconfig, BoxError> {
-    let file = std::path::absolute(file)?;
-    // kube resolves an empty path to this.
-    let dir = file.with_file_name("");
-    let normalize = |object: &mut Value| {
-        let Some(fields) = object.as_object_mut() else { return };
-        fields.retain(|key, value| {
-            let Value::String(text) = value else { return true };
-            if key.ends_with("-data") {
-                text.retain(|character| !character.is_ascii_whitespace());
-            }
-            key == "cluster" || !(text.is_empty() || Path::new(text) == dir)
-        });
-    };
-    let mut value = serde_json::to_value(Kubeconfig::read_from(&file)?)?;
-    normalize(&mut value);
+    let dir = std::path::absolute(file)?.with_file_name("");
+    // A snippet in an error could show credentials.
+    let options = serde_saphyr::options! { strict_booleans: true, with_snippet: false };
+    let first: Option<Value> =
+        serde_saphyr::read_with_options(&mut fs::File::open(file)?, options).next().transpose()?;
+    let Some(mut value) = first else { return Ok(Kubeconfig::default()) };
+    normalize(&mut value, &dir);
     for (list, key) in [("clusters", "cluster"), ("users", "user"), ("contexts", "context")] {
         let entries = value.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
-        entries.filter_map(|named| named.get_mut(key)).for_each(normalize);
+        for entry in entries.filter_map(|named| named.get_mut(key)) {
+            normalize(entry, &dir);
+            if let Some(context) = entry.as_object_mut().filter(|_| key == "context") {
+                context.entry("cluster").or_insert_with(|| "".into());
+            }
+        }
     }
     Ok(serde_json::from_value(value)?)
+}
+
+/// Removes empty fields, and resolves paths relative to `dir`.
+fn normalize(object: &mut Value, dir: &Path) {
+    let Some(fields) = object.as_object_mut() else { return };
+    fields.retain(|_, value| !value.is_null() && value.as_str() != Some(""));
+    let resolve = |path: &mut String| *path = dir.join(&*path).to_string_lossy().into_owned();
+    for (key, value) in fields {
+        match (key.as_str(), value) {
+            ("exec", exec) => normalize(exec, dir),
+            ("command", Value::String(path)) if path.contains('/') => resolve(path),
+            ("certificate-authority" | "client-certificate" | "client-key" | "tokenFile", Value::String(path)) => {
+                resolve(path)
+            }
+            (key, Value::String(text)) if key.ends_with("-data") => text.retain(|it| !it.is_ascii_whitespace()),
+            _ => {}
+        }
+    }
 }
 
 #[cfg(test)]
@@ -136,6 +152,15 @@ mod tests {
         assert_eq!(config.cluster_url, "https://first:1/");
         assert_eq!((config.default_namespace.as_str(), config.proxy_url), ("default", None));
         assert!(matches!(read(Some(&missing)), Err(Error::NotFound(_))));
+    }
+
+    #[test]
+    fn an_unused_context_may_be_incomplete_and_powershell_may_write_the_file() {
+        let text = "\u{feff}current-context: n\nclusters: [{name: a, cluster: {server: b}}]\n\
+                    contexts: [{name: z, context: {namespace: a}}, {name: n, context: {cluster: a}}]";
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))).unwrap();
+        assert_eq!(infer(Some(file.path()), None).unwrap().cluster_url, "http://b/");
     }
 
     #[tokio::test]

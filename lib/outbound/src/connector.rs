@@ -2,12 +2,14 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use http::{HeaderMap, Uri};
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_util::client::legacy::connect::{self, Connected};
 use hyper_util::rt::TokioIo;
+use rustls::pki_types::CertificateDer;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::environment::{Protocol, proxy_for};
@@ -19,6 +21,8 @@ use crate::proxy::{Proxy, Stream, connect};
 pub struct Connector {
     /// A proxy that overrides the environment, including `NO_PROXY`.
     pub proxy: Option<Proxy>,
+    /// CAs for an HTTPS proxy, besides the system's. Go uses those of the destination.
+    pub proxy_cas: Arc<[CertificateDer<'static>]>,
 }
 
 /// A connection of a [`Connector`].
@@ -63,7 +67,8 @@ impl Connector {
 
     fn proxy_for(&self, url: &Uri) -> Option<Proxy> {
         let (protocol, host, port) = destination(url);
-        self.proxy.clone().or_else(|| proxy_for(protocol, host, port))
+        let proxy = self.proxy.clone().map(Proxy::ignoring_no_proxy).or_else(|| proxy_for(protocol, host, port))?;
+        Some(proxy.trusting(Arc::clone(&self.proxy_cas)))
     }
 
     fn forwarder(&self, url: &Uri) -> Option<Proxy> {
@@ -128,8 +133,10 @@ mod tests {
         for (proxy, scheme, is_forwarded) in
             [("http", "http", true), ("http", "https", false), ("socks5", "http", false)]
         {
-            let (connector, mut headers) =
-                (Connector { proxy: format!("{proxy}://a:b@c").parse().ok() }, HeaderMap::new());
+            let (connector, mut headers) = (
+                Connector { proxy: format!("{proxy}://a:b@c").parse().ok(), ..Connector::default() },
+                HeaderMap::new(),
+            );
             assert_eq!(connector.prepare(&format!("{scheme}://x.test").parse().unwrap(), &mut headers), is_forwarded);
             assert_eq!(headers.is_empty(), !is_forwarded);
         }

@@ -13,8 +13,10 @@ mod environment;
 mod no_proxy;
 mod proxy;
 mod system_cas;
+mod trust;
 
 pub use connector::{Connection, Connector, channel};
 pub use environment::{Protocol, VARIABLES, exempt, proxy_for, variables_for_child};
 pub use proxy::{InvalidProxy, Proxy, Stream, connect};
 pub use system_cas::system_cas;
+pub use trust::trusting;

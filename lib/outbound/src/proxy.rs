@@ -12,8 +12,7 @@ use http::{HeaderMap, HeaderValue, Request, header};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use percent_encoding::percent_decode_str;
-use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -37,6 +36,9 @@ pub struct Proxy {
     port: u16,
     /// The user and the password.
     credentials: Option<(String, String)>,
+    /// Trusted besides the system's.
+    cas: Arc<[CertificateDer<'static>]>,
+    obeys_no_proxy: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -78,7 +80,14 @@ impl FromStr for Proxy {
         let credentials = (!url.username().is_empty() || url.password().is_some())
             .then(|| (decode(url.username()), decode(url.password().unwrap_or_default())));
         let host = url.host_str().ok_or(InvalidProxy)?.to_owned();
-        Ok(Self { scheme, host, port: url.port().unwrap_or(port), credentials })
+        Ok(Self {
+            scheme,
+            host,
+            port: url.port().unwrap_or(port),
+            credentials,
+            cas: Arc::default(),
+            obeys_no_proxy: true,
+        })
     }
 }
 
@@ -89,6 +98,14 @@ impl fmt::Display for Proxy {
 }
 
 impl Proxy {
+    pub(crate) fn trusting(self, cas: Arc<[CertificateDer<'static>]>) -> Self {
+        Self { cas, ..self }
+    }
+
+    pub(crate) fn ignoring_no_proxy(self) -> Self {
+        Self { obeys_no_proxy: false, ..self }
+    }
+
     /// Whether it takes plain HTTP requests without a tunnel.
     pub(crate) fn forwards_requests(&self) -> bool {
         self.scheme != Scheme::Socks5
@@ -108,18 +125,18 @@ impl Proxy {
         if self.scheme != Scheme::Https {
             return Ok(Box::new(stream));
         }
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(tokio::task::spawn_blocking(crate::system_cas).await?);
-        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let config = config.with_safe_default_protocol_versions().map_err(io::Error::other)?;
-        let tls = TlsConnector::from(Arc::new(config.with_root_certificates(roots).with_no_client_auth()));
+        let mut cas = tokio::task::spawn_blocking(crate::system_cas).await?;
+        cas.extend_from_slice(&self.cas);
+        let config = crate::trusting(cas).ok_or_else(|| io::Error::other("no CAs: set SSL_CERT_FILE"))?;
+        let tls = TlsConnector::from(Arc::new(config));
         let name = ServerName::try_from(unbracketed(&self.host).to_owned()).map_err(io::Error::other)?;
         Ok(Box::new(tls.connect(name, stream).await?))
     }
 
     /// The error has no source, so that callers cannot mistake it for the destination's.
     pub(crate) fn failed(&self, host: &str, error: &io::Error) -> io::Error {
-        io::Error::other(format!("proxy {self}: {error}; if {host} needs no proxy, add it to NO_PROXY"))
+        let remedy = if self.obeys_no_proxy { "add it to NO_PROXY" } else { "remove the kubeconfig's proxy-url" };
+        io::Error::other(format!("proxy {self}: {error}; if {host} needs no proxy, {remedy}"))
     }
 
     async fn tunnel(&self, host: &str, port: u16) -> io::Result<Box<dyn Stream>> {
