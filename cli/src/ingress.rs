@@ -1,11 +1,13 @@
 //! `skep ingress check`: says which parts of an Ingress Skep would serve.
 
 mod conditions;
+mod services;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::networking::v1::Ingress;
 use kube::ResourceExt as _;
 use serde::Serialize;
@@ -13,15 +15,17 @@ use skep_httproute::Match;
 use skep_ingress_annotations::{Annotations, Finding, Verdict};
 
 use self::conditions::Hosts;
+use self::services::Services;
 use crate::net::{Format, Printer, Text, read_objects, table};
 
 const EXAMPLES: &str = "\
 Examples:
   skep ingress check -f ingress.yaml
-  kubectl get ingresses -A -o yaml | skep ingress check -f -
+  kubectl get ingresses,services -A -o yaml | skep ingress check -f -
 
-Needs no cluster, so it does not check Secrets and Services. An annotation or a path is served, conditional
-(see its detail), ignored, or refused. A refused annotation may restrict access, so the Ingress is not served at all.
+Needs no cluster, so it checks no Secrets, and only the Services in the files.
+An annotation or a path is served, conditional (see its detail), ignored, or refused.
+A refused annotation may restrict access, so the Ingress is not served at all.
 The exit code is 1 if anything is refused.";
 
 #[derive(clap::Args)]
@@ -40,7 +44,7 @@ enum Verb {
 
 #[derive(clap::Args)]
 struct Check {
-    /// A YAML or JSON file with Ingresses, or - for standard input. Other objects are skipped.
+    /// A YAML or JSON file with Ingresses and their Services, or - for standard input.
     #[arg(long = "filename", short, value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
     /// The format: table, json, yaml or jsonpath=TEMPLATE.
@@ -59,26 +63,32 @@ struct Row {
 }
 
 pub(crate) fn run(Args { verb: Verb::Check(args) }: &Args) -> Result<ExitCode> {
-    let mut all = Vec::new();
+    let (mut all, mut services) = (Vec::new(), Vec::new());
     for file in &args.files {
         let objects = read_objects(file).with_context(|| format!("read {}", file.display()))?;
-        for object in objects.into_iter().filter(|object| object["kind"] == "Ingress") {
-            let what = format!("read Ingress {} in {}", object["metadata"]["name"], file.display());
-            all.push(skep_codec::from_value(object).context(what)?);
+        for object in objects {
+            let what = format!("read {} {} in {}", object["kind"], object["metadata"]["name"], file.display());
+            match object["kind"].as_str() {
+                Some("Ingress") => all.push(skep_codec::from_value(object).context(what)?),
+                Some("Service") if object["apiVersion"] == "v1" => {
+                    services.push(skep_codec::from_value(object).context(what)?)
+                }
+                _ => {}
+            }
         }
     }
-    let rows = check_all(&all);
+    let rows = check_all(&all, &services);
     ensure!(!rows.is_empty(), "no object has the kind Ingress");
     Printer::new_plain(args.output.clone()).rows(&rows, describe)?;
     Ok(if rows.iter().any(|row| row.verdict == Verdict::Refused) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-fn check_all(all: &[Ingress]) -> Vec<Row> {
-    let owners = Hosts::of(all);
-    all.iter().flat_map(|ingress| check(ingress, &owners)).collect()
+fn check_all(all: &[Ingress], services: &[Service]) -> Vec<Row> {
+    let (owners, services) = (Hosts::of(all), Services::of(services));
+    all.iter().flat_map(|ingress| check(ingress, &owners, &services)).collect()
 }
 
-fn check(ingress: &Ingress, owners: &Hosts<'_>) -> Vec<Row> {
+fn check(ingress: &Ingress, owners: &Hosts<'_>, services: &Services<'_>) -> Vec<Row> {
     let name = ingress.namespace().map(|namespace| namespace + "/").unwrap_or_default() + &ingress.name_any();
     let row = |field, verdict, detail| Row { ingress: name.clone(), field, verdict, detail };
     let annotations = Annotations::parse(ingress.annotations());
@@ -97,18 +107,17 @@ fn check(ingress: &Ingress, owners: &Hosts<'_>) -> Vec<Row> {
     if let Some(Err(why)) = policy.external_auth.map(|auth| auth.check_hosts(&hosts)) {
         rows.push(row("spec.rules".to_owned(), Verdict::Refused, why));
     }
-    if spec.default_backend.as_ref().is_some_and(|backend| backend.service.is_none()) {
-        rows.push(row("spec.defaultBackend".to_owned(), Verdict::Refused, "must be a Service".to_owned()));
-    }
+    let unusable = spec.default_backend.as_ref().and_then(|backend| services.check(backend, namespace).err());
+    rows.extend(unusable.map(|why| row("spec.defaultBackend".to_owned(), Verdict::Refused, why)));
     let mut budget = skep_httproute::compile_budget();
     for (number, rule) in rules.iter().enumerate() {
         let taken = owners.judge(&hosts[number], namespace);
         rows.extend(taken.map(|(verdict, why)| row(format!("spec.rules[{number}].host"), verdict, why)));
         for (index, path) in rule.http.iter().flat_map(|http| &http.paths).enumerate() {
             let text = path.path.as_deref().unwrap_or_default();
-            let doubt = match Match::of_ingress(text, &path.path_type, &annotations, &mut budget) {
+            let matched = Match::of_ingress(text, &path.path_type, &annotations, &mut budget);
+            let doubt = match services.check(&path.backend, namespace).and(matched) {
                 Err(why) => Some((Verdict::Refused, why)),
-                _ if path.backend.service.is_none() => Some((Verdict::Refused, "the backend must be a Service".into())),
                 Ok(matched) => conditions::of_path(path, &matched, &annotations),
             };
             let field = || format!("spec.rules[{number}].http.paths[{index}]");
@@ -151,7 +160,7 @@ mod tests {
         let path = json!({"path": "/(?!api)", "pathType": "Prefix", "backend": {"service": {"name": "web"}}});
         let ingress =
             json!({"metadata": {"annotations": annotations}, "spec": {"rules": [{"http": {"paths": [path]}}]}});
-        let rows = check_all(&[from_value(ingress).unwrap()]);
+        let rows = check_all(&[from_value(ingress).unwrap()], &[]);
         let refused = rows.iter().filter(|row| row.verdict == Verdict::Refused).map(|row| row.field.as_str());
         let expected = ["nginx.ingress.kubernetes.io/server-snippet", "spec.rules", "spec.rules[0].http.paths[0]"];
         assert_eq!((refused.collect::<Vec<_>>(), rows.len()), (expected.to_vec(), 5));
@@ -165,18 +174,35 @@ mod tests {
             let spec = json!({"rules": [{"host": "a.test", "http": {"paths": [path]}}]});
             from_value(json!({"metadata": {"namespace": namespace, "annotations": annotations}, "spec": spec})).unwrap()
         };
-        let rows = check_all(&[
-            ingress("a", "/", json!({"ingress.skep.io/share-hosts-with": "b"})),
-            ingress("b", "/b/.*", json!({})),
-            ingress("c", "/c", json!({})),
-            ingress(
-                "a",
-                "/d",
-                json!({"nginx.ingress.kubernetes.io/auth-secret": "b/users",
+        let rows = check_all(
+            &[
+                ingress("a", "/", json!({"ingress.skep.io/share-hosts-with": "b"})),
+                ingress("b", "/b/.*", json!({})),
+                ingress("c", "/c", json!({})),
+                ingress(
+                    "a",
+                    "/d",
+                    json!({"nginx.ingress.kubernetes.io/auth-secret": "b/users",
                 "nginx.ingress.kubernetes.io/auth-type": "basic"}),
-            ),
-        ]);
+                ),
+            ],
+            &[],
+        );
         assert_eq!(Vec::from_iter(rows.iter().map(|row| row.verdict)), [Served, Conditional, Refused, Refused, Served]);
+    }
+
+    #[test]
+    fn a_backend_is_checked_against_its_service_in_the_files() {
+        let verdict = |namespace: &str, spec| {
+            let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+            let ingress = json!({"metadata": {"namespace": "a"}, "spec": {"defaultBackend": backend}});
+            let service = json!({"metadata": {"namespace": namespace, "name": "web"}, "spec": spec});
+            check_all(&[from_value(ingress).unwrap()], &[from_value(service).unwrap()])[0].verdict
+        };
+        assert_eq!(verdict("a", json!({"ports": [{"port": 80}]})), Verdict::Served);
+        assert_eq!(verdict("a", json!({"ports": [{"port": 81}]})), Verdict::Refused);
+        assert_eq!(verdict("a", json!({"ports": [{"port": 80}], "type": "ExternalName"})), Verdict::Refused);
+        assert_eq!(verdict("b", json!({"type": "ExternalName"})), Verdict::Served);
     }
 
     #[test]
@@ -184,7 +210,7 @@ mod tests {
         let mentions = |namespace: &str| {
             let annotations = json!({"nginx.ingress.kubernetes.io/auth-url": "http://login.auth.svc/"});
             let ingress = json!({"metadata": {"namespace": namespace, "annotations": annotations}});
-            check_all(&[from_value(ingress).unwrap()])
+            check_all(&[from_value(ingress).unwrap()], &[])
                 .iter()
                 .any(|row| row.detail.contains("needs a ReferenceGrant there"))
         };

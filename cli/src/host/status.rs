@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -65,7 +66,10 @@ struct Finding {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let findings = if let Some(dir) = &args.state_dir {
-        vec![observe_cache(dir)]
+        match UnixStream::connect(dir.join("run/skep.sock")) {
+            Ok(_) => vec![observe_cache(dir)],
+            Err(error) => vec![finding("node", Need::Now, format!("cannot reach its daemon: {error}"))],
+        }
     } else {
         match Record::read()?.machine().and_then(|machine| machine.validate().map(|()| machine)) {
             Ok(machine) => crate::settings::block_on(observe(&machine))?,
