@@ -6,12 +6,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::unistd::{SysconfVar, sysconf};
 use serde_json::{Value, json};
-use skep_testkit::{Process, free_ports};
+use skep_testkit::Process;
 
 use super::client::{self, Client};
 use super::lab::{CHAIN, KEY, Lab};
@@ -62,7 +63,7 @@ impl Proxy {
 
 /// Starts the nginx that serves `small` and `large` below each prefix.
 pub(super) fn backend(lab: &Lab) -> Result<Proxy> {
-    let ([plain, tls], large) = (addresses(lab)?, lab.write("large", vec![b'x'; 1 << 20])?);
+    let ([plain, tls], large) = (addresses(), lab.write("large", vec![b'x'; 1 << 20])?);
     let (workers, large) = (lab.threads(), large.display());
     let locations = (0..PREFIXES_PER_HOST).map(route).map(|(_, prefix)| {
         format!(
@@ -78,7 +79,7 @@ pub(super) fn backend(lab: &Lab) -> Result<Proxy> {
 
 /// Starts our proxy, and sends it what the node daemon would: see `node/proxy/src/protocol.rs`.
 pub(super) fn skep(lab: &Lab, name: &'static str, binary: &Path, backend: SocketAddr, routes: usize) -> Result<Proxy> {
-    let ([plain, tls], directory) = (addresses(lab)?, lab.path(&format!("{name}-{routes}")));
+    let ([plain, tls], directory) = (addresses(), lab.path(&format!("{name}-{routes}")));
     fs::create_dir(&directory)?;
     let socket = |port: u16| json!({"gateway": "default/front", "port": port});
     let listeners = [80, 443].map(|port| json!({"socket": socket(port), "hostname": "", "tls": port == 443}));
@@ -110,7 +111,7 @@ pub(super) fn skep(lab: &Lab, name: &'static str, binary: &Path, backend: Socket
 }
 
 pub(super) fn nginx(lab: &Lab, backend: SocketAddr, routes: usize) -> Result<Proxy> {
-    let [plain, tls] = addresses(lab)?;
+    let [plain, tls] = addresses();
     let mut http = format!(
         "upstream web {{ server {backend}; keepalive 256; keepalive_requests 1000000000; }}
         server_names_hash_max_size 16384; server_names_hash_bucket_size 128;
@@ -136,7 +137,7 @@ pub(super) fn nginx(lab: &Lab, backend: SocketAddr, routes: usize) -> Result<Pro
 }
 
 pub(super) fn haproxy(lab: &Lab, backend: SocketAddr, routes: usize) -> Result<Proxy> {
-    let [plain, tls] = addresses(lab)?;
+    let [plain, tls] = addresses();
     let map: String = (0..routes).map(route).map(|(host, prefix)| format!("{host}{prefix}/ web\n")).collect();
     let (map, chain) = (lab.write(&format!("haproxy-{routes}.map"), map)?, lab.path(CHAIN));
     let (map, chain) = (map.display(), chain.display());
@@ -177,7 +178,7 @@ pub(super) fn haproxy(lab: &Lab, backend: SocketAddr, routes: usize) -> Result<P
 }
 
 pub(super) fn peer(lab: &Lab, binary: &Path, backend: SocketAddr) -> Result<Proxy> {
-    let [plain, tls] = addresses(lab)?;
+    let [plain, tls] = addresses();
     let process = spawn(lab, Command::new(binary).args([plain.to_string(), backend.to_string()]))?;
     Proxy { name: PEER, routes: 1, plain, tls, process }.ready(lab)
 }
@@ -193,8 +194,10 @@ fn nginx_command(lab: &Lab, name: &str, main: &str, http: &str) -> Result<Comman
     Ok(command)
 }
 
-fn addresses(lab: &Lab) -> Result<[SocketAddr; 2]> {
-    Ok(lab.on_load_cpus(free_ports)?.map(|port| (Ipv4Addr::LOCALHOST, port).into()))
+/// Our proxy takes only ports from 62000. All are free in the lab's network namespace.
+fn addresses() -> [SocketAddr; 2] {
+    static NEXT: AtomicU16 = AtomicU16::new(62_000);
+    std::array::from_fn(|_| (Ipv4Addr::LOCALHOST, NEXT.fetch_add(1, Ordering::Relaxed)).into())
 }
 
 /// A proxy gets no time to drain.
