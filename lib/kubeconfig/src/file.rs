@@ -122,7 +122,7 @@ fn normalize(object: &mut Value, dir: &Path) {
             ("exec", exec) => normalize(exec, dir),
             ("command", Value::String(path)) if path.contains('/') => resolve(path),
             ("certificate-authority" | "client-certificate" | "client-key" | "tokenFile", Value::String(path)) => {
-                resolve(path)
+                resolve(path);
             }
             (key, Value::String(text)) if key.ends_with("-data") => text.retain(|it| !it.is_ascii_whitespace()),
             _ => {}
