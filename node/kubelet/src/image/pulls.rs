@@ -68,7 +68,7 @@ impl Pulls {
     /// Whether a pod with these logins may use an image that is on the node.
     pub(super) fn allows(&self, repository: &str, image: &v1::Image, logins: &[Login]) -> bool {
         let mut records = self.records();
-        self.verification.exempts(repository, records.is_preloaded(image))
+        self.verification.exempts(repository, records.is_preloaded_in(repository, image))
             || records.verify(&image.id, repository, logins)
     }
 
@@ -88,8 +88,8 @@ impl Pulls {
         let (mut records, imported) = (self.records(), std::mem::take(&mut writer.imported));
         records.sync(&images);
         for image in &images {
-            if image.repo_tags.iter().chain(&image.repo_digests).any(|name| imported.contains(name)) {
-                records.set_preloaded(&image.id, true);
+            for name in image.repo_tags.iter().chain(&image.repo_digests).filter(|name| imported.contains(*name)) {
+                records.set_preloaded(&image.id, name);
             }
         }
         Ok(images.into_iter().map(|image| image.id).collect())
@@ -116,7 +116,7 @@ impl Pull<'_> {
             records.succeed(&self.id, image_id, login);
             // A runtime that resolves short names lists the image under another repository.
             if !self.present.contains(image_id) {
-                records.set_preloaded(image_id, false);
+                records.set_pulled(image_id);
             }
         };
         self.finish(change).await;

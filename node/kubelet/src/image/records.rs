@@ -39,6 +39,8 @@ struct Intent {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Record {
     is_preloaded: bool,
+    /// The repositories in which a preloaded image had a name before any pull from them.
+    preloaded_in: BTreeSet<String>,
     repositories: BTreeMap<String, Access>,
 }
 
@@ -61,7 +63,14 @@ pub(super) struct Login {
 pub(super) type Legacy = BTreeMap<String, BTreeSet<String>>;
 
 impl Records {
-    pub(super) fn is_preloaded(&self, image: &v1::Image) -> bool {
+    /// False for a repository that a pull added to a preloaded image.
+    pub(super) fn is_preloaded_in(&self, repository: &str, image: &v1::Image) -> bool {
+        let was_pulled =
+            |it: &Record| it.repositories.contains_key(repository) && !it.preloaded_in.contains(repository);
+        self.is_preloaded(image) && !self.images.get(&image.id).is_some_and(was_pulled)
+    }
+
+    fn is_preloaded(&self, image: &v1::Image) -> bool {
         match self.images.get(&image.id) {
             Some(record) => record.is_preloaded,
             None => !self.intents.values().any(|intent| intent.may_have_pulled(image)),
@@ -86,12 +95,26 @@ impl Records {
             if is_preloaded || self.intents.values().any(|intent| !intent.is_running && intent.may_have_pulled(image)) {
                 self.images.entry(image.id.clone()).or_insert(Record { is_preloaded, ..Record::default() });
             }
+            if let Some(record) = self.images.get_mut(&image.id).filter(|_| is_preloaded) {
+                let names = image.repo_tags.iter().chain(&image.repo_digests).map(|name| repository(name));
+                let is_pulled = |name: &String| {
+                    record.repositories.contains_key(name) || self.intents.values().any(|it| it.repository == *name)
+                };
+                record.preloaded_in =
+                    names.filter(|name| record.preloaded_in.contains(name) || !is_pulled(name)).collect();
+            }
         }
         self.intents.retain(|_, intent| intent.is_running);
     }
 
-    pub(super) fn set_preloaded(&mut self, id: &str, is_preloaded: bool) {
-        self.images.entry(id.to_owned()).or_default().is_preloaded = is_preloaded;
+    pub(super) fn set_preloaded(&mut self, id: &str, name: &str) {
+        let record = self.images.entry(id.to_owned()).or_default();
+        record.is_preloaded = true;
+        record.preloaded_in.insert(repository(name));
+    }
+
+    pub(super) fn set_pulled(&mut self, id: &str) {
+        self.images.entry(id.to_owned()).or_default().is_preloaded = false;
     }
 
     pub(super) fn begin(&mut self, pull: &str, repository: &str, present: &BTreeSet<String>) {
@@ -131,7 +154,7 @@ impl Records {
         let record = |fingerprints: BTreeSet<String>| {
             let logins = fingerprints.into_iter().map(|fingerprint| Login { secret_uid: None, fingerprint });
             let access = if logins.len() == 0 { Access::AllPods } else { Access::Secrets(logins.collect()) };
-            Record { is_preloaded: false, repositories: [(ANY_REPOSITORY.to_owned(), access)].into() }
+            Record { repositories: [(ANY_REPOSITORY.to_owned(), access)].into(), ..Record::default() }
         };
         Self { images: legacy.into_iter().map(|(id, known)| (id, record(known))).collect(), ..Self::default() }
     }
@@ -234,7 +257,11 @@ mod tests {
         records.sync(&[imported()]);
         records.begin("running", REPOSITORY, &BTreeSet::new());
         pull(&mut records, REPOSITORY, Some(login("a", "a")));
-        assert!(records.is_preloaded(&pulled()));
+        pull(&mut records, "r.example/copy", Some(login("a", "a")));
+        let mut image = pulled();
+        image.repo_tags.push("r.example/copy:1".to_owned());
+        records.sync(std::slice::from_ref(&image));
+        assert_eq!([REPOSITORY, "r.example/copy"].map(|name| records.is_preloaded_in(name, &image)), [true, false]);
     }
 
     #[test]
@@ -278,7 +305,7 @@ mod tests {
     fn a_private_image_stays_private_across_versions() {
         let mut records = Records::default();
         pull(&mut records, REPOSITORY, Some(login("a", "right")));
-        records.set_preloaded("interrupted", false);
+        records.set_pulled("interrupted");
         let mut records = Records::from_legacy(records.to_legacy());
         assert_eq!(["wrong", "right"].map(|word| records.verify("id", REPOSITORY, &[login("b", word)])), [false, true]);
         assert!(!records.verify("interrupted", REPOSITORY, &[]));
