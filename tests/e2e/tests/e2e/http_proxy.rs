@@ -50,10 +50,14 @@ fn clients_follow_the_proxy_variables_except_within_the_cluster() -> Result<()> 
     test.fleet.kubectl(&["run", "inside", &format!("--image={cluster_ip}/app:1")])?;
     test.wait_for(&["pod", "inside"], |row| row.contains("ImagePull"))?;
     test.fleet.kubectl(&["run", "outside", &format!("--image={OUTSIDE}:1004/app:1")])?;
-    for (method, port) in [("CONNECT ", 1001), ("POST http://", 1002), ("CONNECT ", 1004)] {
+    for (method, port) in [("POST http://", 1002), ("CONNECT ", 1004)] {
         wait_for(&format!("{method}{OUTSIDE}:{port}"))?;
     }
     assert_eq!(logged(&cluster_ip), 0);
+
+    let traced = start_traced_server(&test, dir.path())?;
+    wait_for(&format!("CONNECT {OUTSIDE}:1001"))?;
+    drop(traced);
 
     check_commands(&test, dir.path(), &server)?;
     wait_for(&format!("CONNECT {OUTSIDE}:1005"))?;
@@ -67,21 +71,29 @@ fn clients_follow_the_proxy_variables_except_within_the_cluster() -> Result<()> 
     test.wait_for(&["pod", "later"], |row| row.contains("Running")).map(drop)
 }
 
-/// A server with a trace collector and a scheduler extender.
-fn options(dir: &Path) -> Result<Options> {
+/// The cluster's own server would reach its collector from the test's network namespace.
+fn start_traced_server(test: &TestFleet, dir: &Path) -> Result<Process> {
     let traces = format!(
         "apiVersion: apiserver.config.k8s.io/v1\nkind: TracingConfiguration\n\
          endpoint: {OUTSIDE}:1001\nsamplingRatePerMillion: 200000"
     );
+    fs::write(dir.join("traces"), traces)?;
+    let mut server = test.fleet.router().command(&skep_e2e::skep()?.to_string_lossy())?;
+    server
+        .args(["server", "--advertise=127.0.0.1:6443", "--listen=127.0.0.1:0", "--state-dir"])
+        .arg(dir.join("traced"));
+    server.arg("--tracing-config-file").arg(dir.join("traces"));
+    Process::spawn(server.env("HTTPS_PROXY", PROXY).env("NO_PROXY", "other.test"), Duration::ZERO)
+}
+
+/// A server with a scheduler extender.
+fn options(dir: &Path) -> Result<Options> {
     let scheduler = format!(
         "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\n\
          extenders: [{{urlPrefix: 'http://{OUTSIDE}:1002', filterVerb: filter, ignorable: true}}]"
     );
-    let mut server_args = Vec::new();
-    for (flag, text) in [("tracing-config-file", traces), ("scheduler-config", scheduler)] {
-        fs::write(dir.join(flag), text)?;
-        server_args.push(format!("--{flag}={}", dir.join(flag).display()));
-    }
+    fs::write(dir.join("scheduler"), scheduler)?;
+    let server_args = vec![format!("--scheduler-config={}", dir.join("scheduler").display())];
     Ok(Options { nodes: 1, server_args, ..Options::default() })
 }
 
