@@ -76,6 +76,7 @@ annotations:
   - kinds: [IngressClass]
     prefix: ingress.skep.io/
     groups:
+      - {default-certificate: <name>/<name>}
       - {hsts: max-age=<number>, enable-underscores-in-headers: <boolean>, proxy-body-size: <size>, proxy-connect-timeout: <number>,
          proxy-send-timeout: <number>, proxy-read-timeout: <number>}
   - kinds: [Service]

@@ -78,10 +78,9 @@ fn start_traced_server(test: &TestFleet, dir: &Path) -> Result<Process> {
          endpoint: {OUTSIDE}:1001\nsamplingRatePerMillion: 200000"
     );
     fs::write(dir.join("traces"), traces)?;
-    let mut server = test.fleet.router().command(&skep_e2e::skep()?.to_string_lossy())?;
-    server
-        .args(["server", "--advertise=127.0.0.1:6443", "--listen=127.0.0.1:0", "--state-dir"])
-        .arg(dir.join("traced"));
+    let advertise = format!("--advertise={}:6444", test.fleet.address(NODE)?);
+    let mut server = test.fleet.on_node(NODE, &skep_e2e::skep()?.to_string_lossy())?;
+    server.args(["server", &advertise, "--listen=127.0.0.1:0", "--state-dir"]).arg(dir.join("traced"));
     server.arg("--tracing-config-file").arg(dir.join("traces"));
     Process::spawn(server.env("HTTPS_PROXY", PROXY).env("NO_PROXY", "other.test"), Duration::ZERO)
 }
