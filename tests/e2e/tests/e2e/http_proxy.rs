@@ -80,7 +80,7 @@ fn start_traced_server(test: &TestFleet, dir: &Path) -> Result<Process> {
     fs::write(dir.join("traces"), traces)?;
     let advertise = format!("--advertise={}:6444", test.fleet.address(NODE)?);
     let mut server = test.fleet.on_node(NODE, &skep_e2e::skep()?.to_string_lossy())?;
-    server.args(["server", &advertise, "--listen=127.0.0.1:0", "--state-dir"]).arg(dir.join("traced"));
+    server.args(["server", &advertise, "--peer-port=0", "--listen=127.0.0.1:0", "--state-dir"]).arg(dir.join("traced"));
     server.arg("--tracing-config-file").arg(dir.join("traces"));
     Process::spawn(server.env("HTTPS_PROXY", PROXY).env("NO_PROXY", "other.test"), Duration::ZERO)
 }
