@@ -1,7 +1,8 @@
 //! Each server's copy of the IssuedCertificates, which outlives a restore of the store (ADR 337).
 //!
 //! One task follows the API, saves the copy in `pki/`, and writes back the records that the store
-//! has lost. Listeners refuse what the copy lists as revoked, so they do not depend on those writes.
+//! has lost. Listeners refuse what the copy lists as revoked, so they do not depend on those
+//! writes.
 
 mod state;
 

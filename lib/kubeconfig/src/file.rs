@@ -73,8 +73,8 @@ pub fn config(kubeconfig: Kubeconfig) -> Result<Config, Error> {
     Ok(config)
 }
 
-/// As [`read`] and [`config`]. Without `paths` and without a default file, it uses the pod's service
-/// account.
+/// As [`read`] and [`config`]. Without `paths` and without a default file, it uses the pod's
+/// service account.
 ///
 /// # Errors
 /// As for [`read`] and [`config`].

@@ -1,7 +1,8 @@
 //! API clients from kubeconfigs, read as kubectl reads them (ADR 337).
 //!
 //! [`read`] merges files, [`config`] resolves the current context, and [`client`] connects through
-//! [`skep_outbound`]. They replace kube's own constructors, which do not apply `NO_PROXY` as Go does.
+//! [`skep_outbound`]. They replace kube's own constructors, which do not apply `NO_PROXY` as Go
+//! does.
 
 #![forbid(unsafe_code)]
 

@@ -1,7 +1,8 @@
-//! Outgoing connections that follow `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` as Go does (ADR 337).
+//! Outgoing connections that follow `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` as Go does (ADR
+//! 337).
 //!
-//! [`proxy_for`] chooses the proxy, and [`connect`] opens a connection through it. [`Connector`] and
-//! [`channel`] do so for HTTP and gRPC clients. Daemons pass the cluster's own addresses to
+//! [`proxy_for`] chooses the proxy, and [`connect`] opens a connection through it. [`Connector`]
+//! and [`channel`] do so for HTTP and gRPC clients. Daemons pass the cluster's own addresses to
 //! [`exempt`]. Callers set the timeouts.
 //!
 //! Invariant: no error or log line contains a proxy's credentials.

@@ -1,5 +1,6 @@
 //! Passes sockets to another process. Each group of one or two is attached to the byte [`GROUP`],
-//! and a byte of the caller's choice ends them. They are never closed, so their queues lose nothing.
+//! and a byte of the caller's choice ends them. They are never closed, so their queues lose
+//! nothing.
 
 use std::io::{self, IoSlice, IoSliceMut, Read, Write as _};
 use std::mem::MaybeUninit;

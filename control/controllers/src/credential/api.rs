@@ -37,7 +37,8 @@ pub struct IssuedCertificateSpec {
     /// The organizations.
     #[serde(default)]
     pub groups: Vec<String>,
-    /// When the last renewal expires. The object is deleted a day later, or a year if it is revoked.
+    /// When the last renewal expires. The object is deleted a day later, or a year if it is
+    /// revoked.
     pub not_after: Time,
     /// The [`Credential::fingerprint`]s of the last two renewals, the latest first. They identify a
     /// node that was offline during a CA rotation.
