@@ -346,10 +346,15 @@ impl Datapath {
         migration.switch(&self.pins, &state.programs, || {
             // From now on, a new daemon adopts the new maps.
             self.pins.forget_former()?;
-            self.attach_points.attach(&self.pins, &state.programs)?;
-            self.attach_points.attach_uplinks(&self.pins, &state)?;
-            attach::forget_others(&self.pins, &state.programs)
+            self.attach_points.attach_interfaces(&self.pins, &state.programs)?;
+            self.attach_points.attach_uplinks(&self.pins, &state)
         })?;
+        // The new socket programs may leave more flows to the packet programs, which refuse new
+        // ones during the switch.
+        attach::attach_cgroup(&self.pins, &state.programs, &self.attach_points.cgroup)?;
+        attach::forget_others(&self.pins, &state.programs)?;
+        // Programs have written to the old maps until they were replaced.
+        migration.copy_former(&self.pins)?;
         state.migration = None;
         tracing::info!(abi = ABI_VERSION, "replaced programs; new maps are in use");
         Ok(())
@@ -431,6 +436,10 @@ impl AttachPoints {
     /// Attaches all programs, or replaces those that are attached.
     pub(crate) fn attach(&self, pins: &Pins, programs: &Programs) -> Result<(), Error> {
         attach::attach_cgroup(pins, programs, &self.cgroup)?;
+        self.attach_interfaces(pins, programs)
+    }
+
+    fn attach_interfaces(&self, pins: &Pins, programs: &Programs) -> Result<(), Error> {
         attach::adopt_links(pins, programs)?;
         self.wireguard.iter().try_for_each(|&ifindex| attach::attach_wireguard(pins, programs, ifindex))?;
         attach::attach_overlay(pins, programs, self.overlay)

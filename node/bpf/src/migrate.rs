@@ -115,7 +115,7 @@ impl Migration {
         self.awaited.is_empty()
     }
 
-    /// Carries over what programs have written, around the replacement of the programs by `attach`.
+    /// Carries over what programs have written, and lets `attach` replace the packet programs.
     pub(crate) fn switch(
         &self,
         pins: &Pins,
@@ -124,15 +124,13 @@ impl Migration {
     ) -> Result<(), Error> {
         self.copy_former(pins)?;
         match &self.connections {
-            Some(table) => table.hand_over(pins, programs, attach)?,
-            None => attach()?,
+            Some(table) => table.hand_over(pins, programs, attach),
+            None => attach(),
         }
-        // Programs have written to the old maps until they were replaced.
-        self.copy_former(pins)
     }
 
     /// Copies the entries of old maps that the new ones do not have.
-    fn copy_former(&self, pins: &Pins) -> Result<(), Error> {
+    pub(crate) fn copy_former(&self, pins: &Pins) -> Result<(), Error> {
         for (spec, former) in &self.former {
             let what = || format!("copy map {}", spec.name);
             let info: sys::MapInfo = sys::info(former.as_fd()).context(what)?;
