@@ -87,6 +87,12 @@ on second 'sed -i s/many/77/ /etc/skep/config.yaml'
 documented restart second
 eventually kubectl "get node second -o 'jsonpath={.status.capacity.pods}' | grep -x 77"
 
+step "set a proxy that is down"
+on second 'HTTPS_PROXY=http://192.0.2.1:3128 skep install node --yes; skep status'
+kubectl "run pull --image=registry.example/app --overrides='{\"spec\":{\"nodeName\":\"second\"}}'"
+eventually kubectl "get events | grep 'proxyconnect.*192.0.2.1:3128'"
+kubectl delete pod pull
+
 step "upgrade under load"
 documented upgrade first
 on third 'skep upgrade --binary new/skep --yes'

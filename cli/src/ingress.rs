@@ -71,7 +71,7 @@ pub(crate) fn run(Args { verb: Verb::Check(args) }: &Args) -> Result<ExitCode> {
             match object["kind"].as_str() {
                 Some("Ingress") => all.push(skep_codec::from_value(object).context(what)?),
                 Some("Service") if object["apiVersion"] == "v1" => {
-                    services.push(skep_codec::from_value(object).context(what)?)
+                    services.push(skep_codec::from_value(object).context(what)?);
                 }
                 _ => {}
             }

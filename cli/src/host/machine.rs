@@ -177,6 +177,18 @@ impl Server {
     }
 }
 
+/// Exempts a server's IP address from the HTTP proxy if it is reachable, as the node's daemon does.
+async fn prefer_direct(server: &str) {
+    let address = server.trim_start_matches("https://").trim_end_matches('/');
+    let Ok(parsed) = address.parse::<std::net::SocketAddr>() else { return };
+    let (host, port) = (parsed.ip().to_string(), parsed.port());
+    if skep_outbound::proxy_for(skep_outbound::Protocol::Https, &host, port).is_some()
+        && let Ok(Ok(_)) = tokio::time::timeout(CONNECT_TIMEOUT, skep_outbound::connect(None, &host, port)).await
+    {
+        skep_outbound::exempt(address);
+    }
+}
+
 impl Node {
     /// Returns a client with the node's credentials for the first reachable server, and its
     /// version.
@@ -184,6 +196,7 @@ impl Node {
         let (dir, mut last) = (&self.identity.dir, anyhow!("no server is known"));
         let learned = std::fs::read_to_string(dir.join("servers")).unwrap_or_default();
         for server in self.identity.servers.iter().map(String::as_str).chain(learned.lines()) {
+            prefer_direct(server).await;
             let pair = dir.join("client.pem");
             let kubeconfig = serde_json::from_value(json!({
                 "clusters": [{"name": "a", "cluster": {"server": server, "certificate-authority": dir.join("ca.crt")}}],
