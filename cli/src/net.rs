@@ -9,7 +9,6 @@ mod explain;
 mod filter;
 mod find;
 mod flows;
-mod jsonpath;
 mod live;
 mod output;
 mod policy;

@@ -7,10 +7,10 @@ use std::str::FromStr;
 
 use anyhow::{Context as _, Result};
 use serde::Serialize;
+use skep_jsonpath::Template;
 use skep_observe::v1;
 
 use super::filter::Filter;
-use super::jsonpath::Template;
 use super::table::Text;
 
 /// An output format.
@@ -91,7 +91,7 @@ impl Printer {
             Format::Table | Format::Wide => text(),
             Format::Json => serde_json::to_string(value).context("encode as JSON")?,
             Format::Yaml => format!("---\n{}", yaml(value)?.trim_end()),
-            Format::JsonPath(template) => template.render(&serde_json::to_value(value).context("encode as JSON")?)?,
+            Format::JsonPath(template) => template.render(&serde_json::to_value(value).context("encode as JSON")?),
         })
     }
 
@@ -116,7 +116,7 @@ impl Printer {
             Format::Wide => table().render(true),
             Format::Json => serde_json::to_string_pretty(value).context("encode as JSON")?,
             Format::Yaml => yaml(value)?,
-            Format::JsonPath(template) => template.render(&serde_json::to_value(value).context("encode as JSON")?)?,
+            Format::JsonPath(template) => template.render(&serde_json::to_value(value).context("encode as JSON")?),
         };
         if let Some(last) = &self.last {
             if *last.borrow() == text {

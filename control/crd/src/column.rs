@@ -3,9 +3,9 @@
 use jiff::Timestamp;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 as api;
 use serde_json::Value;
+use skep_jsonpath::JsonPath;
 use skep_registry::{Cell, Column, ColumnType};
 
-use crate::jsonpath::JsonPath;
 use crate::strategy::column_type;
 
 /// The columns of a version, and the path and type of each cell. The column `Name` has none.

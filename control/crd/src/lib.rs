@@ -15,7 +15,6 @@ mod column;
 mod conversion;
 mod definition;
 mod embedded;
-mod jsonpath;
 mod lists;
 mod object;
 mod prune;

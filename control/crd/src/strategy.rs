@@ -9,6 +9,7 @@ use jiff::Timestamp;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 as api;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Map, Value};
+use skep_jsonpath::JsonPath;
 use skep_registry::{
     Allocated, Cell, Claim, Column, ColumnType, DecodeError, Decoded, FieldError, FieldErrorKind, MetadataField,
     Object, Pools, Requester, Scale, Strategy, StrictErrors, Subresource,
@@ -17,7 +18,6 @@ use skep_schema::{DEFAULTED_BYTES_MAX, Definitions, Gvk, ObjectShape, Structural
 
 use crate::column;
 use crate::embedded;
-use crate::jsonpath::JsonPath;
 use crate::object::{CustomObject, TypeMeta};
 use crate::rule::{self, Rules};
 use crate::scale::ScalePaths;
@@ -346,7 +346,7 @@ impl Strategy for CustomResourceStrategy {
         let value = object.to_value();
         let mut cells = vec![Value::from(object.meta().name.as_deref().unwrap_or_default())];
         cells.extend(self.cells.iter().map(|(path, kind)| {
-            let found = path.as_ref().and_then(|path| path.find(&value).first().copied());
+            let found = path.as_ref().and_then(|path| path.find_bounded(&value).first().copied());
             found.map_or(Value::Null, |found| column::cell(kind, found, now))
         }));
         cells
@@ -361,7 +361,7 @@ impl Strategy for CustomResourceStrategy {
         if !self.fields.is_empty() {
             let value = object.to_value();
             fields.extend(self.fields.iter().map(|(name, path)| {
-                let text = path.find(&value).first().map(|value| column::text(value)).unwrap_or_default();
+                let text = path.find_bounded(&value).first().map(|value| column::text(value)).unwrap_or_default();
                 (name.clone(), text)
             }));
         }

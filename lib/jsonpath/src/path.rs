@@ -1,12 +1,15 @@
-//! JSON paths of printer columns and field selectors: `.spec.size`,
-//! `.status.conditions[?(@.type=="Ready")].status`.
+//! Paths: `.spec.size`, `.status.conditions[?(@.type=="Ready")].status`.
+
+use std::cell::Cell;
+use std::str::FromStr;
 
 use serde_json::Value;
-use skep_cel::work::{self, Meter, VALUE_BYTES};
+
+use crate::Error;
 
 /// A parsed path.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct JsonPath(Vec<Step>);
+pub struct JsonPath(Vec<Step>);
 
 #[derive(Clone, Debug, PartialEq)]
 enum Step {
@@ -15,7 +18,9 @@ enum Step {
     All,
     /// All descendants.
     Below,
-    Slice(Option<i64>, Option<i64>),
+    /// Start, end and stride.
+    Slice(Option<i64>, Option<i64>, usize),
+    Union(Vec<Step>),
     /// Elements with a path whose value compares to a literal.
     Filter {
         path: JsonPath,
@@ -36,8 +41,10 @@ enum Operator {
     GreaterOrEqual,
 }
 
-/// The length of the JSON path of a printer column or a selectable field. A longer path is
-/// malformed, and its column stays empty.
+/// The number of values that a search may still visit.
+struct Budget(Cell<usize>);
+
+/// The length of a JSON path. A longer path is malformed, and its printer column stays empty.
 #[doc(alias = "limit")]
 const JSON_PATH_BYTES_MAX: usize = 512;
 
@@ -49,96 +56,120 @@ const VISITED_VALUES_MAX: usize = 100_000;
 impl JsonPath {
     /// Returns `None` if the path is malformed or too long. The length also bounds how deeply
     /// filters are nested.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         if text.len() > JSON_PATH_BYTES_MAX {
             return None;
         }
-        let chars: Vec<char> = text.trim().chars().collect();
-        let mut at = usize::from(matches!(chars.first(), Some('$' | '@')));
+        let text = text.trim();
+        let mut rest = text.strip_prefix(['$', '@']).unwrap_or(text);
         let mut steps = Vec::new();
-        while let Some(next) = chars.get(at) {
-            match next {
-                '.' if chars.get(at + 1) == Some(&'.') => {
+        while !rest.is_empty() {
+            rest = match rest.strip_prefix('.') {
+                Some(rest) if rest.starts_with('.') => {
                     steps.push(Step::Below);
-                    at += 1;
+                    rest
                 }
-                '.' => {
-                    let (key, next) = read_name(&chars, at + 1);
+                Some(rest) => {
+                    let (key, rest) = read_name(rest);
                     match key.as_str() {
                         "" => {}
                         "*" => steps.push(Step::All),
                         _ => steps.push(Step::Key(key)),
                     }
-                    at = next;
+                    rest
                 }
-                '[' => {
-                    let end = closing_bracket(&chars, at)?;
-                    let inner: String = chars.get(at + 1..end)?.iter().collect();
-                    steps.push(bracket(inner.trim())?);
-                    at = end + 1;
+                None => {
+                    let (inner, rest) = split_outside(rest.strip_prefix('[')?, "]")?;
+                    steps.push(union(inner)?);
+                    rest
                 }
-                _ => return None,
-            }
+            };
         }
         Some(Self(steps))
     }
 
-    /// All values at the path, in order. Empty if the search visits too many.
-    pub(crate) fn find<'a>(&self, value: &'a Value) -> Vec<&'a Value> {
-        let _meter = Meter::start(VISITED_VALUES_MAX * VALUE_BYTES);
-        let found = self.search(value);
-        if work::is_exhausted() { Vec::new() } else { found }
+    /// All values at the path, in order.
+    pub fn find<'a>(&self, value: &'a Value) -> Vec<&'a Value> {
+        self.search(value, &Budget(Cell::new(usize::MAX)))
     }
 
-    fn search<'a>(&self, value: &'a Value) -> Vec<&'a Value> {
+    /// Like [`JsonPath::find`], for an untrusted path. Empty if the search visits too many values.
+    pub fn find_bounded<'a>(&self, value: &'a Value) -> Vec<&'a Value> {
+        let budget = Budget(Cell::new(VISITED_VALUES_MAX));
+        let found = self.search(value, &budget);
+        if budget.charge(0) { found } else { Vec::new() }
+    }
+
+    fn search<'a>(&self, value: &'a Value, budget: &Budget) -> Vec<&'a Value> {
         let mut found = vec![value];
         for step in &self.0 {
-            let visited = found.into_iter().take_while(|_| work::charge(VALUE_BYTES));
-            found = visited.flat_map(|value| step.of(value)).collect();
+            let visited = found.into_iter().take_while(|_| budget.charge(1));
+            found = visited.flat_map(|value| step.of(value, budget)).collect();
         }
         found
     }
 }
 
-/// Reads a name up to the next `.` or `[`. A backslash escapes a character.
-fn read_name(chars: &[char], mut at: usize) -> (String, usize) {
-    let mut word = String::new();
-    while let Some(c) = chars.get(at) {
-        match c {
-            '.' | '[' => break,
-            '\\' => {
-                at += 1;
-                word.extend(chars.get(at));
-            }
-            c => word.push(*c),
-        }
-        at += 1;
+/// Parses the relaxed syntax of command lines, where the braces and the first dot are optional.
+impl FromStr for JsonPath {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let path = text.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(text).trim();
+        let dot = if path.starts_with(['.', '[', '$', '@', '{']) { "" } else { "." };
+        Self::parse(&format!("{dot}{path}")).ok_or_else(|| Error::Path(text.to_owned()))
     }
-    (word, at)
 }
 
-/// The bracket that closes the one at `open`. Brackets in quotes do not count.
-fn closing_bracket(chars: &[char], open: usize) -> Option<usize> {
-    let (mut depth, mut quote) = (0_usize, None);
-    let mut at = open;
-    while let Some(c) = chars.get(at) {
-        match (quote, c) {
-            (Some(_), '\\') => at += 1,
-            (Some(q), c) if q == *c => quote = None,
-            (Some(_), _) => {}
-            (None, '\'' | '"') => quote = Some(*c),
-            (None, '[') => depth += 1,
-            (None, ']') => {
-                depth = depth.checked_sub(1)?;
-                if depth == 0 {
-                    return Some(at);
-                }
-            }
-            (None, _) => {}
+impl Budget {
+    /// Returns whether the values may be visited.
+    fn charge(&self, values: usize) -> bool {
+        self.0.set(self.0.get().saturating_sub(values));
+        self.0.get() > 0
+    }
+}
+
+/// Reads a name up to the next `.` or `[`. A backslash escapes a character.
+fn read_name(text: &str) -> (String, &str) {
+    let (mut name, mut chars) = (String::new(), text.chars());
+    loop {
+        let rest = chars.as_str();
+        match chars.next() {
+            None | Some('.' | '[') => return (name, rest),
+            Some('\\') => name.extend(chars.next()),
+            Some(c) => name.push(c),
         }
-        at += 1;
+    }
+}
+
+/// Splits at the first `separator` outside of quotes and brackets.
+pub(crate) fn split_outside<'a>(text: &'a str, separator: &str) -> Option<(&'a str, &'a str)> {
+    let (mut depth, mut quote, mut chars) = (0_usize, None, text.char_indices());
+    while let Some((at, c)) = chars.next() {
+        let (before, rest) = text.split_at(at);
+        match (quote, c) {
+            (_, '\\') => _ = chars.next(),
+            (Some(open), c) if open == c => quote = None,
+            (None, _) if depth == 0 && rest.starts_with(separator) => {
+                return Some((before, rest.strip_prefix(separator)?));
+            }
+            (None, '\'' | '"') => quote = Some(c),
+            (None, '[') => depth += 1,
+            (None, ']') => depth = depth.checked_sub(1)?,
+            _ => {}
+        }
     }
     None
+}
+
+fn union(mut inner: &str) -> Option<Step> {
+    let mut steps = Vec::new();
+    while let Some((first, rest)) = split_outside(inner, ",") {
+        steps.push(bracket(first.trim())?);
+        inner = rest;
+    }
+    steps.push(bracket(inner.trim())?);
+    if steps.len() == 1 { steps.pop() } else { Some(Step::Union(steps)) }
 }
 
 fn bracket(inner: &str) -> Option<Step> {
@@ -154,14 +185,20 @@ fn bracket(inner: &str) -> Option<Step> {
     if let Some((from, to)) = inner.split_once(':') {
         let bound = |text: &str| match text.trim() {
             "" => Some(None),
-            text => text.parse().ok().map(Some),
+            text => text.parse::<i64>().ok().map(Some),
         };
-        return Some(Step::Slice(bound(from)?, bound(to)?));
+        let (to, stride) = to.split_once(':').unwrap_or((to, ""));
+        let stride = usize::try_from(bound(stride)?.unwrap_or(1_i64)).ok().filter(|stride| *stride > 0)?;
+        return Some(Step::Slice(bound(from)?, bound(to)?, stride));
     }
     inner.parse().ok().map(Step::Index)
 }
 
 fn filter(text: &str) -> Option<Step> {
+    // kubectl has no logical operators or regular expressions.
+    if ["&&", "||", "=~"].iter().any(|sign| split_outside(text, sign).is_some()) {
+        return None;
+    }
     let operators = [
         ("==", Operator::Equal),
         ("!=", Operator::NotEqual),
@@ -171,7 +208,7 @@ fn filter(text: &str) -> Option<Step> {
         (">", Operator::Greater),
     ];
     for (sign, operator) in operators {
-        if let Some((path, value)) = text.split_once(sign) {
+        if let Some((path, value)) = split_outside(text, sign) {
             return Some(Step::Filter { path: JsonPath::parse(path)?, operator, literal: literal(value.trim())? });
         }
     }
@@ -188,11 +225,11 @@ fn literal(text: &str) -> Option<Value> {
 }
 
 impl Step {
-    fn of<'a>(&self, value: &'a Value) -> Vec<&'a Value> {
+    fn of<'a>(&self, value: &'a Value, budget: &Budget) -> Vec<&'a Value> {
         let elements = |value: &'a Value| -> Vec<&'a Value> {
             match value {
-                Value::Array(items) if work::charge(VALUE_BYTES * items.len()) => items.iter().collect(),
-                Value::Object(fields) if work::charge(VALUE_BYTES * fields.len()) => fields.values().collect(),
+                Value::Array(items) if budget.charge(items.len()) => items.iter().collect(),
+                Value::Object(fields) if budget.charge(fields.len()) => fields.values().collect(),
                 _ => Vec::new(),
             }
         };
@@ -212,17 +249,29 @@ impl Step {
                 }
                 all
             }
-            Self::Slice(from, to) => {
+            Self::Union(steps) => {
+                steps.iter().take_while(|_| budget.charge(1)).flat_map(|step| step.of(value, budget)).collect()
+            }
+            Self::Slice(from, to, stride) => {
                 let Some(items) = value.as_array() else { return Vec::new() };
                 let from = from.map_or(Some(0), |from| place(from, items.len())).unwrap_or(items.len());
                 let to = to.map_or(Some(items.len()), |to| place(to, items.len())).unwrap_or(0).min(items.len());
-                items.get(from..to).unwrap_or_default().iter().take_while(|_| work::charge(VALUE_BYTES)).collect()
+                items
+                    .get(from..to)
+                    .unwrap_or_default()
+                    .iter()
+                    .step_by(*stride)
+                    .take_while(|_| budget.charge(1))
+                    .collect()
             }
             Self::Filter { path, operator, literal } => {
-                let holds = |value: &&Value| path.search(value).first().is_some_and(|v| operator.holds(v, literal));
+                let holds =
+                    |value: &&Value| path.search(value, budget).first().is_some_and(|v| operator.holds(v, literal));
                 elements(value).into_iter().filter(holds).collect()
             }
-            Self::Has(path) => elements(value).into_iter().filter(|value| !path.search(value).is_empty()).collect(),
+            Self::Has(path) => {
+                elements(value).into_iter().filter(|value| !path.search(value, budget).is_empty()).collect()
+            }
         }
     }
 }
@@ -275,8 +324,18 @@ mod tests {
         assert_eq!(find(".metadata.annotations['example.com/a']"), [json!("b")]);
         assert_eq!(find(".status.conditions[?(@.type==\"Ready\")].status"), [json!("True")]);
         assert_eq!(find(".status.conditions[?(@.type=='No')].status"), Vec::<Value>::new());
+        assert_eq!(find(".spec.list[::2]"), [json!(1), json!(3)]);
+        assert_eq!(find(".spec.list[2, 0]"), [json!(3), json!(1)]);
+        assert_eq!(find(".status.conditions[?(@.type!='==,]')]['type','status']").len(), 4);
         assert_eq!(find("..type").len(), 2);
         assert_eq!(find(".nothing.here"), Vec::<Value>::new());
         assert!(JsonPath::parse("spec").is_none() && JsonPath::parse(".a[").is_none());
+        assert!(JsonPath::parse(".a[::0]").is_none() && JsonPath::parse(".a[?(@.b=='x' && @.c=='y')]").is_none());
+    }
+
+    #[test]
+    fn only_untrusted_paths_have_a_budget() {
+        let (path, list) = (JsonPath::parse("[*]").unwrap(), json!(vec![0; VISITED_VALUES_MAX]));
+        assert_eq!((path.find(&list).len(), path.find_bounded(&list).len()), (VISITED_VALUES_MAX, 0));
     }
 }
