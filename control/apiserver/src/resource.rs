@@ -26,6 +26,7 @@ mod kubelet;
 mod log;
 mod merged_log;
 mod patch;
+mod pod_network;
 mod proxy;
 mod read;
 pub(crate) mod resource_metrics;
@@ -60,6 +61,9 @@ pub(crate) async fn handle(
 ) -> Result<Response<Body>, ApiError> {
     if merged_log::is_requested(path) {
         return merged_log::stream(context, path, call).await;
+    }
+    if path.is_pod_network() {
+        return pod_network::get(context, path, call).await;
     }
     check_scope(&served, path)?;
     let find = |name: &str| served.subresources.iter().copied().find(|subresource| subresource.name() == name);

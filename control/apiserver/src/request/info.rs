@@ -24,7 +24,15 @@ const STREAMS: [&str; 5] = ["log", "exec", "attach", "portforward", "proxy"];
 impl RequestInfo {
     /// Whether the response may take as long as the client wants.
     pub(crate) fn is_long_running(&self) -> bool {
-        self.verb == Verb::Watch || self.subresource.as_deref().is_some_and(|name| STREAMS.contains(&name))
+        self.verb == Verb::Watch
+            || self.subresource.as_deref().is_some_and(|name| STREAMS.contains(&name))
+            || self.is_pod_network()
+    }
+
+    /// Whether the path is `pods/-/network`. `-` is not a valid pod name.
+    pub(crate) fn is_pod_network(&self) -> bool {
+        self.subresource.as_deref() == Some("network")
+            && (&*self.group, &*self.resource, self.name.as_deref()) == ("", "pods", Some("-"))
     }
 
     /// The action to authorize. `selected` is the name that a list selects, if it selects just one.

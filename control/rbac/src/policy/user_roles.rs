@@ -69,6 +69,7 @@ pub(super) fn roles() -> Vec<ClusterRole> {
         part_of("edit", edit()),
         part_of("view", view()),
         metrics_reader(),
+        network_viewer(),
     ]
 }
 
@@ -76,6 +77,13 @@ pub(super) fn roles() -> Vec<ClusterRole> {
 fn metrics_reader() -> ClusterRole {
     let mut role = role("system:aggregated-metrics-reader", [rule(READ, &[METRICS], &["nodes", "pods"])]);
     role.metadata.labels.get_or_insert_default().extend(["admin", "edit", "view"].into_iter().flat_map(label));
+    role
+}
+
+/// Allows `skep net` for a namespace (ADR 347).
+fn network_viewer() -> ClusterRole {
+    let mut role = role("skep:network-viewer", [rule(&["get"], &[CORE], &["pods/network"])]);
+    role.metadata.labels.get_or_insert_default().extend(label("view"));
     role
 }
 

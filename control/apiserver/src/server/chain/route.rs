@@ -53,6 +53,7 @@ async fn resource(server: &Inner, info: &RequestInfo, mut call: Call) -> Result<
     };
     match &info.subresource {
         None if !served.verbs.contains(&info.verb.name()) => return Err(ApiError::method_not_allowed()),
+        Some(_) if info.is_pod_network() => {}
         // Checked before the name becomes a metric label.
         Some(name) if served.subresources.iter().all(|known| known.name() != name) => {
             return Err(ApiError::no_such_path());
