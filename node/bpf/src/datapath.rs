@@ -1,5 +1,17 @@
 //! A node's datapath.
 
+pub(crate) mod address;
+pub(crate) mod announce;
+pub(crate) mod balance;
+pub(crate) mod debug;
+pub(crate) mod endpoint;
+pub(crate) mod policy;
+pub(crate) mod pool;
+pub(crate) mod remote;
+pub(crate) mod route_mtu;
+pub(crate) mod sweep;
+pub(crate) mod watch;
+
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::net::IpAddr;
@@ -18,17 +30,17 @@ use skep_abi::{
 use skep_netmodel::{Change, RemoteSpec, ServiceSpec};
 use skep_tables::{Difference, Full, Limits, Plan, Tables};
 
-use crate::clsact::Clsact;
 use crate::error::Context as _;
 use crate::inspect::Inspector;
-use crate::load::Programs;
-use crate::mapped::MappedRows;
-use crate::migrate::{Migration, TableSet};
-use crate::options::{Options, Sizes};
-use crate::pin::Pins;
-use crate::{
-    DebugLines, EndpointSpec, Error, LinkSpec, RemovedBackend, Xdp, attach, endpoint, grow, probe, remote, sys, uplink,
-};
+use crate::kernel::clsact::Clsact;
+use crate::kernel::mapped::MappedRows;
+use crate::kernel::{probe, sys};
+use crate::loader::load::Programs;
+use crate::loader::migrate::{Migration, TableSet};
+use crate::loader::options::{Options, Sizes};
+use crate::loader::pin::Pins;
+use crate::loader::{attach, grow, uplink};
+use crate::{DebugLines, EndpointSpec, Error, LinkSpec, RemovedBackend, Xdp};
 
 /// A node's attached datapath. The programs keep running when this is dropped.
 #[derive(Debug)]

@@ -8,6 +8,7 @@ mod frame;
 mod packet;
 mod policy;
 mod socket;
+mod trial;
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -20,9 +21,9 @@ use skep_abi::{
 };
 use skep_tables::{MapEntry, Show};
 
-use crate::mapped::MappedRows;
-use crate::stack::{in_netns, is_listening, route};
-use crate::trial::Trial;
+use crate::explain::trial::Trial;
+use crate::kernel::mapped::MappedRows;
+use crate::kernel::stack::{in_netns, is_listening, route};
 use crate::{Error, Inspector};
 
 /// A connection to explain.

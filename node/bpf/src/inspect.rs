@@ -1,5 +1,18 @@
 //! Reads a node's tables and programs by their pins, with or without a daemon.
 
+pub(crate) mod affinity;
+pub(crate) mod balance;
+pub(crate) mod buffers;
+pub(crate) mod capture;
+pub(crate) mod conntrack;
+pub(crate) mod entries;
+pub(crate) mod events;
+pub(crate) mod history;
+pub(crate) mod hook;
+pub(crate) mod policy;
+pub(crate) mod sockets;
+pub(crate) mod stats;
+
 use std::collections::HashMap;
 use std::io;
 use std::net::IpAddr;
@@ -20,15 +33,17 @@ use skep_abi::{
 use skep_netmodel::ServiceTranslation;
 use skep_tables::{Dump, ServiceRow, decode_frontends, decode_services};
 
-use crate::attach::{
+use crate::Error;
+use crate::datapath::endpoint;
+use crate::error::Context as _;
+use crate::inspect::hook::program_info;
+use crate::kernel::mapped::MappedRows;
+use crate::kernel::sys;
+use crate::kernel::table::{Table, possible_cpus};
+use crate::loader::attach::{
     AT_NETKIT, LINK_CGROUP, LINK_CLSACT, LINK_NETKIT, LINK_TCX, LINK_XDP, TCX_EGRESS, TCX_INGRESS, find, link_info,
 };
-use crate::error::Context as _;
-use crate::hook::program_info;
-use crate::mapped::MappedRows;
-use crate::pin::Pins;
-use crate::table::{Table, possible_cpus};
-use crate::{Error, endpoint, sys};
+use crate::loader::pin::Pins;
 
 /// The maps that the daemon reads and writes.
 #[derive(Debug)]

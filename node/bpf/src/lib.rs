@@ -5,6 +5,15 @@
 //! the programs in place, without a gap for packets or connections. The datapath keeps running
 //! without a daemon, until [`detach_all`] removes it. [`Inspector`] reads the maps by their pins.
 //!
+//! | module | what |
+//! |---|---|
+//! | `kernel` | system calls, netlink and typed maps |
+//! | `loader` | loads, pins, attaches and replaces programs and maps |
+//! | `datapath` | the writer: all methods of [`Datapath`] |
+//! | `inspect` | the reader: [`Inspector`] |
+//! | `maintenance` | changes to connections, sockets and resolved names, which need only the pins |
+//! | `explain` | the simulator: [`Explainer`] |
+//!
 //! The pin directory in bpffs has `maps/NAME` and `links/NAME`, and `former/NAME` while maps of
 //! another layout are being filled. A pinned link keeps its program, and a program its maps.
 //!
@@ -15,75 +24,40 @@
 //! The crate has no tasks. Calls block for a few system calls, and threads may share a
 //! [`Datapath`].
 
-mod address;
-mod affinity;
-mod age;
-mod announce;
-mod attach;
-mod balance;
-mod buffers;
-mod capture;
-mod clock;
-mod clsact;
-mod conntrack;
 mod datapath;
-mod debug;
-mod domains;
-mod endpoint;
-mod entries;
 mod error;
-mod events;
 mod explain;
-mod grow;
-mod history;
-mod hook;
 mod inspect;
-mod load;
-mod mapped;
-mod migrate;
-mod netlink;
-mod options;
-mod pin;
-mod policy;
-mod pool;
-mod probe;
-mod reconnect;
-mod remote;
-mod route_mtu;
-mod sockets;
-mod stack;
-mod stats;
-mod sys;
-mod table;
-mod trial;
-mod uplink;
-mod xdp;
+mod kernel;
+mod loader;
+mod maintenance;
 
-pub use affinity::AffinityRow;
-pub use age::{HasWrapped, Wrapping};
-pub use announce::{Gateway, Memberships};
-pub use balance::{Drift, Location, Open, OpenConnections, Suspects};
-pub use capture::{CapturedPacket, PacketCapture};
-pub use conntrack::{ConnectionCounts, ConnectionRow, SnatPorts};
+pub use datapath::announce::{Gateway, Memberships};
+pub use datapath::balance::{Drift, Suspects};
+pub use datapath::debug::DebugLines;
+pub use datapath::endpoint::EndpointSpec;
+pub use datapath::remote::RemoteRow;
 pub use datapath::{Applied, Datapath};
-pub use debug::DebugLines;
-pub use domains::{DomainRecorder, ResolvedRow};
-pub use endpoint::EndpointSpec;
 pub use error::Error;
-pub use events::{FlowEvents, event_time, netns_cookies};
 pub use explain::{Explainer, Explanation, Outcome, Question, Step, Surroundings, Verdict};
+pub use inspect::affinity::AffinityRow;
+pub use inspect::balance::{Location, Open, OpenConnections};
+pub use inspect::capture::{CapturedPacket, PacketCapture};
+pub use inspect::conntrack::{ConnectionCounts, ConnectionRow, SnatPorts};
+pub use inspect::events::{FlowEvents, event_time, netns_cookies};
+pub use inspect::sockets::{RemovedBackend, UdpSocketId};
+pub use inspect::stats::ServiceStatsRow;
 pub use inspect::{CounterRow, EndpointRow, Inspector, MapRow, ProgramRow};
-pub use options::{MapSizes, Options, Sizes, Timeouts};
-pub use pin::{detach_all, pin_dir};
-pub use probe::probe_kernel;
-pub use reconnect::reconnect_udp_sockets;
-pub use remote::RemoteRow;
+pub use kernel::probe::probe_kernel;
+pub use kernel::stack::NeighbourRow;
+pub use loader::options::{MapSizes, Options, Sizes, Timeouts};
+pub use loader::pin::{detach_all, pin_dir};
+pub use loader::uplink::LinkSpec;
+pub use loader::xdp::Xdp;
+pub use maintenance::age::{HasWrapped, Wrapping};
+pub use maintenance::domains::{DomainRecorder, ResolvedRow};
+pub use maintenance::reconnect::reconnect_udp_sockets;
 pub use skep_abi::{
     BackendKey, Be16, FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowWatch,
     Metric, OVERLAY_VNI, SNAP_LEN_MAX, TUNNEL_PORT, WATCHED_SERVICES_MAX, WATCHES_MAX, reason_name,
 };
-pub use sockets::{RemovedBackend, UdpSocketId};
-pub use stack::NeighbourRow;
-pub use stats::ServiceStatsRow;
-pub use uplink::LinkSpec;
-pub use xdp::Xdp;

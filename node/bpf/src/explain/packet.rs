@@ -12,10 +12,10 @@ use skep_tables::MapEntry;
 use super::frame::{Ends, ends};
 use super::{Explainer, FIRST_PORT, Origin, Outcome, Question, Step, Verdict, entry, forwarded, step, stopped};
 use crate::Error;
-use crate::attach::link_name;
-use crate::hook::place;
-use crate::stack::{NoRoute, route};
-use crate::trial::Ran;
+use crate::explain::trial::Ran;
+use crate::inspect::hook::place;
+use crate::kernel::stack::{NoRoute, route};
+use crate::loader::attach::link_name;
 
 /// Verdicts of tc.
 const DROP: i32 = 2;

@@ -13,11 +13,12 @@ use skep_netmodel::{Algorithm, BackendState};
 use skep_tables::{MapEntry, decode_algorithm, decode_row};
 
 use super::{Explainer, Origin, Outcome, Question, Step, Verdict, entry, step, stopped};
-use crate::clock::now_ns;
+use crate::Error;
 use crate::inspect::Maps;
-use crate::mapped::MappedRows;
-use crate::stack::in_netns;
-use crate::{Error, probe};
+use crate::kernel::clock::now_ns;
+use crate::kernel::mapped::MappedRows;
+use crate::kernel::probe;
+use crate::kernel::stack::in_netns;
 
 /// How many backends of a Service are tried.
 const BACKENDS_MAX: u32 = 64;

@@ -1,0 +1,103 @@
+//! External interfaces and node addresses.
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+
+use skep_abi::{Ip, NODE_OWN, NODE_POD, NODE_SECONDARY};
+
+use crate::loader::{attach, uplink};
+use crate::{Datapath, Error, LinkSpec};
+
+/// Addresses of secondary interfaces in `NODE_ADDRS`. Masquerading to further ones is only slower.
+const SECONDARY_MAX: usize = 512;
+
+impl Datapath {
+    /// Sets the external interfaces. Call it in the node's network namespace.
+    ///
+    /// # Errors
+    /// The first error, for example if an interface was just removed. The other interfaces are
+    /// still configured, and the call can be retried.
+    pub fn sync_links(&self, links: &[LinkSpec]) -> Result<(), Error> {
+        let mut state = self.state();
+        let inspector = self.inspect();
+        let table = &inspector.maps.links;
+        let is_served = |ifindex: u32| links.iter().any(|link| link.ifindex == ifindex);
+        attach::retain_uplinks(&self.pins, is_served)?;
+        for (ifindex, _) in table.dump()? {
+            if !is_served(ifindex) {
+                table.delete(&ifindex)?;
+            }
+        }
+        let secondary = || links.iter().filter(|link| link.is_secondary);
+        state.config.secondary_links = secondary().fold(0, |bits, link| bits | 1 << (link.ifindex % u64::BITS));
+        inspector.maps.config.put(&0, &state.config)?;
+        let mut outcome = Ok(());
+        state.links.clear();
+        for link in links {
+            // The programs need the interface's row from the first packet on.
+            let written = table.put(&link.ifindex, &uplink::row(&state.config, link));
+            state.links.extend(written.is_ok().then(|| link.clone()));
+            outcome = outcome.and(uplink::tolerate(link, written));
+        }
+        let addresses: Vec<_> = secondary().flat_map(|link| &link.addresses).copied().take(SECONDARY_MAX).collect();
+        outcome = outcome.and(self.replace_addresses(NODE_SECONDARY, &addresses));
+        // During a migration, interfaces keep the programs of the earlier version.
+        if state.migration.is_none() {
+            outcome = outcome.and(self.attach_points.attach_uplinks(&self.pins, &state));
+        }
+        outcome
+    }
+
+    /// Sets the node's own addresses, which serve node ports.
+    ///
+    /// # Errors
+    /// A map cannot be written.
+    pub fn set_node_addresses(&self, addresses: &[IpAddr]) -> Result<(), Error> {
+        let _one_at_a_time = self.state();
+        self.replace_addresses(NODE_OWN, addresses)
+    }
+
+    /// Replaces the addresses of a kind. One of the node's own keeps its kind.
+    fn replace_addresses(&self, kind: u32, addresses: &[IpAddr]) -> Result<(), Error> {
+        let inspector = self.inspect();
+        let table = &inspector.maps.node_addresses;
+        let mut missing: HashSet<Ip> = addresses.iter().map(|&address| address.into()).collect();
+        for (address, held) in table.dump()? {
+            let is_wanted = (held == kind || held == NODE_OWN) && missing.remove(&address);
+            if held == kind && !is_wanted {
+                table.delete(&address)?;
+            }
+        }
+        missing.iter().try_for_each(|address| table.put(address, &kind))
+    }
+
+    /// Adds (`true`) or removes addresses of pods on this node managed by another CNI.
+    ///
+    /// # Errors
+    /// A map cannot be written.
+    pub fn change_foreign_pods(&self, changes: &[(IpAddr, bool)]) -> Result<(), Error> {
+        let _one_at_a_time = self.state();
+        let inspector = self.inspect();
+        let table = &inspector.maps.node_addresses;
+        for &(address, here) in changes {
+            let key = address.into();
+            // Pods with `hostNetwork` have the node's address.
+            match table.get(&key)? {
+                Some(NODE_OWN) => {}
+                _ if here => table.put(&key, &NODE_POD)?,
+                Some(_) => drop(table.delete(&key)?),
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// As [`Datapath::change_foreign_pods`], with all addresses.
+    ///
+    /// # Errors
+    /// A map cannot be written.
+    pub fn sync_foreign_pods(&self, addresses: &[IpAddr]) -> Result<(), Error> {
+        let _one_at_a_time = self.state();
+        self.replace_addresses(NODE_POD, addresses)
+    }
+}

@@ -1,0 +1,137 @@
+//! Addresses owned by one node at a time: L2 announcements and egress IPs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, Ipv6Addr, UdpSocket};
+use std::os::fd::AsRawFd as _;
+use std::time::Duration;
+
+use nix::sys::socket::{self, AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType};
+use skep_abi::{Announced, AnnouncedKey, CONFIG_EGRESS, Egress, Ip, PrefixKey};
+use skep_logic::{REPLY_MAX, Reply, Solicitation};
+
+use crate::error::Context as _;
+use crate::kernel::clock::now_s;
+use crate::{Datapath, Error};
+
+/// How a pod's packets leave the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Gateway {
+    /// From this node, with this source address.
+    Here(IpAddr),
+    /// Through the node that has this address in its pod CIDR.
+    Via(IpAddr),
+    /// No node has the egress IP, so packets are dropped.
+    Missing,
+}
+
+/// Multicast group memberships, so that interfaces receive IPv6 neighbour solicitations.
+#[derive(Debug, Default)]
+pub struct Memberships(BTreeMap<(u32, Ipv6Addr), UdpSocket>);
+
+impl Datapath {
+    /// Answers ARP and neighbour discovery for exactly `addresses` on all interfaces, until `valid`
+    /// has elapsed. Sends unsolicited announcements for the `fresh` ones. Call it in the node's
+    /// network namespace.
+    ///
+    /// # Errors
+    /// The map cannot be written, or an interface refuses a packet. The call can be repeated.
+    pub fn announce(
+        &self,
+        addresses: &BTreeSet<IpAddr>,
+        fresh: &BTreeSet<IpAddr>,
+        valid: Duration,
+        memberships: &mut Memberships,
+    ) -> Result<(), Error> {
+        let served: Vec<usize> = self.state().links.iter().map(|link| link.ifindex as usize).collect();
+        let all = nix::ifaddrs::getifaddrs().map_err(io::Error::from).context(|| "list interfaces".to_owned())?;
+        let links = all.filter_map(|link| link.address?.as_link_addr().copied());
+        let links: Vec<LinkAddr> = links.filter(|link| served.contains(&link.ifindex())).collect();
+        let until_ns = Duration::from_secs(now_s().into()).saturating_add(valid).as_nanos() as u64;
+        let mut wanted = BTreeMap::new();
+        for link in &links {
+            let (ifindex, mac) = (link.ifindex() as u32, link.addr().unwrap_or_default());
+            let key = |address: &IpAddr| AnnouncedKey { addr: (*address).into(), ifindex };
+            wanted.extend(addresses.iter().map(|address| (key(address), Announced { until_ns, mac, pad: [0; 2] })));
+        }
+        let inspector = self.inspect();
+        let table = &inspector.maps.announced;
+        let held = table.dump()?.into_iter().map(|(key, _)| key);
+        table.delete_all(&held.filter(|key| !wanted.contains_key(key)).collect::<Vec<_>>())?;
+        table.put_all(&wanted.iter().map(|(key, value)| (*key, *value)).collect::<Vec<_>>())?;
+        // An interface that is down must not block announcements on the others.
+        let sent = links.iter().map(|link| send_gratuitous(link, fresh)).fold(Ok(()), Result::and);
+        memberships.sync(wanted.keys()).and(sent).context(|| "announce addresses".to_owned())
+    }
+
+    /// Whether a node has this address, for itself or for its pods.
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    pub fn is_of_a_node(&self, address: IpAddr) -> Result<bool, Error> {
+        let held = self.inspect().maps.ipcache.get(&PrefixKey { bits: 128, addr: address.into() })?;
+        Ok(held.is_some_and(|remote| !remote.node.is_none()))
+    }
+
+    /// Sets or removes the gateways of pods. With `is_all`, all other entries are removed. An
+    /// egress address of this node needs an entry too, for replies.
+    ///
+    /// # Errors
+    /// The map is full, or cannot be written.
+    pub fn set_gateways(&self, changes: &BTreeMap<IpAddr, Option<Gateway>>, is_all: bool) -> Result<(), Error> {
+        let mut state = self.state();
+        let inspector = self.inspect();
+        let table = &inspector.maps.egress;
+        if is_all {
+            let held = table.dump()?.into_iter().map(|(key, _)| key);
+            table.delete_all(&held.filter(|key| !changes.contains_key(&(*key).into())).collect::<Vec<_>>())?;
+        }
+        for (&pod, gateway) in changes {
+            match *gateway {
+                Some(Gateway::Here(addr)) => table.put(&pod.into(), &Egress { addr: addr.into(), via: Ip::NONE })?,
+                Some(Gateway::Via(via)) => table.put(&pod.into(), &Egress { addr: Ip::NONE, via: via.into() })?,
+                Some(Gateway::Missing) => table.put(&pod.into(), &Egress::default())?,
+                None => drop(table.delete(&pod.into())?),
+            }
+        }
+        if changes.values().any(Option::is_some) {
+            state.config.flags |= CONFIG_EGRESS;
+        } else if is_all {
+            state.config.flags &= !CONFIG_EGRESS;
+        }
+        inspector.maps.config.put(&0, &state.config)
+    }
+}
+
+impl Memberships {
+    /// Joins the solicited-node groups of these addresses (RFC 4291, 2.7.1), and leaves all others.
+    fn sync<'a>(&mut self, keys: impl Iterator<Item = &'a AnnouncedKey>) -> io::Result<()> {
+        let group = |addr: Ip| Ipv6Addr::from(0xff02 << 112 | 0x1_ff00_0000 | u128::from_be_bytes(addr.0) & 0xff_ffff);
+        let wanted: BTreeSet<_> =
+            keys.filter(|key| !key.addr.is_v4()).map(|key| (key.ifindex, group(key.addr))).collect();
+        self.0.retain(|held, _| wanted.contains(held));
+        for (ifindex, group) in wanted {
+            if let std::collections::btree_map::Entry::Vacant(place) = self.0.entry((ifindex, group)) {
+                // The socket is not bound, so it takes no port.
+                let socket = socket::socket(AddressFamily::Inet6, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
+                let socket = UdpSocket::from(socket);
+                socket.join_multicast_v6(&group, ifindex)?;
+                place.insert(socket);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn send_gratuitous(link: &LinkAddr, addresses: &BTreeSet<IpAddr>) -> io::Result<()> {
+    if addresses.is_empty() {
+        return Ok(());
+    }
+    let raw = socket::socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
+    let mut reply = Reply { bytes: [0; REPLY_MAX], len: 0 };
+    for &address in addresses {
+        Solicitation::of_nobody(address.into()).answer(&link.addr().unwrap_or_default(), &mut reply);
+        socket::sendto(raw.as_raw_fd(), &reply.bytes[..reply.len as usize], link, MsgFlags::MSG_DONTWAIT)?;
+    }
+    Ok(())
+}

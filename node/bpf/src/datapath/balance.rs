@@ -1,0 +1,95 @@
+//! The backends that programs report as suspects, and the counters for least connections.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use aya::maps::{MapData, RingBuf};
+use skep_abi::{BackendKey, SUSPECTS};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+use crate::OpenConnections;
+use crate::error::Context as _;
+use crate::inspect::events::{next_item, open_ring};
+use crate::{Datapath, Error};
+
+/// Reads the backends that have accepted no connection for a while. There must be only one reader.
+pub struct Suspects(AsyncFd<RingBuf<MapData>>);
+
+/// The errors that the last [`Datapath::correct_connections`] has seen.
+#[derive(Debug, Default)]
+pub struct Drift(BTreeMap<BackendKey, i32>);
+
+impl std::fmt::Debug for Suspects {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Suspects").finish_non_exhaustive()
+    }
+}
+
+impl Suspects {
+    /// Waits for reports, and returns those that are there, at most a buffer's worth.
+    ///
+    /// # Errors
+    /// The buffer cannot be polled.
+    pub async fn next(&mut self) -> Result<BTreeSet<BackendKey>, Error> {
+        loop {
+            let mut ready = self.0.readable_mut().await.context(|| "wait for suspect backends".to_owned())?;
+            let reports = std::iter::from_fn(|| next_item(ready.get_inner_mut()));
+            let reports: BTreeSet<_> = reports.take(SUSPECTS.entries as usize / size_of::<BackendKey>()).collect();
+            if !reports.is_empty() {
+                return Ok(reports);
+            }
+            ready.clear_ready();
+        }
+    }
+}
+
+impl Datapath {
+    /// Opens the reports of suspects. Needs a Tokio runtime with I/O.
+    ///
+    /// # Errors
+    /// The buffer cannot be mapped.
+    pub fn suspects(&self) -> Result<Suspects, Error> {
+        let ring = open_ring(&self.pins, &SUSPECTS)?;
+        // SAFETY: the ring owns its descriptor and keeps it until the registration is dropped.
+        let ring = unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) };
+        ring.map(Suspects).map_err(|error| error.into_parts().1).context(|| "watch for suspect backends".to_owned())
+    }
+
+    /// Corrects `CONNECTIONS`, which is off after an upgrade or while it was full, and
+    /// deletes its unused entries. `count` is only called if there are entries.
+    ///
+    /// Connections come and go while they are counted. So only the part of an error that two calls
+    /// in a row have seen is corrected.
+    ///
+    /// # Errors
+    /// The map cannot be read or written, or `count` fails.
+    pub fn correct_connections(
+        &self,
+        drift: &mut Drift,
+        count: impl FnOnce() -> Result<OpenConnections, Error>,
+    ) -> Result<(), Error> {
+        let (kernel, former) = (self.inspect(), std::mem::take(&mut drift.0));
+        let table = &kernel.maps.connections;
+        if table.next_batch(&mut None)?.0.is_empty() {
+            return Ok(());
+        }
+        let open = count()?;
+        for (backend, held) in table.dump()? {
+            let end = SocketAddr::new(backend.addr.into(), backend.port.get());
+            let actual =
+                open.get(&backend.service).and_then(|open| open.get(&end)).map_or(0, |open| open.counted.cast_signed());
+            let (error, before) = (held.saturating_sub(actual), former.get(&backend).copied());
+            let lasting = before.map_or(0, |before| error.clamp(before.min(0), before.max(0)));
+            if (held, actual, before) == (0, 0, Some(0)) {
+                table.delete(&backend)?;
+                continue;
+            }
+            if lasting != 0 {
+                table.put(&backend, &table.get(&backend)?.unwrap_or(held).saturating_sub(lasting))?;
+            }
+            drift.0.insert(backend, error - lasting);
+        }
+        Ok(())
+    }
+}

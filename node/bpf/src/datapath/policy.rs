@@ -1,0 +1,153 @@
+//! Writes the policy tables.
+
+mod transaction;
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::PoisonError;
+use std::time::Instant;
+
+use skep_abi::{Endpoint, Ip, NAME_POLICY, Name, NameKey, PolicyEpoch};
+use skep_netmodel::{PolicyDelta, PolicyState};
+use skep_tables::{PolicyDump, PolicyPlan, fits};
+
+use crate::datapath::State;
+use crate::inspect::Maps;
+use crate::inspect::policy::ENFORCED;
+use crate::loader::migrate::TableSet;
+use crate::{Applied, Datapath, Error};
+
+impl Datapath {
+    /// Applies a change of policy. `state` is the result.
+    ///
+    /// # Errors
+    /// A map is full and cannot grow; then nothing has changed. Or a write fails, and
+    /// [`Datapath::sync_policy`] must follow.
+    pub fn apply_policy(&self, delta: &PolicyDelta, state: &PolicyState) -> Result<Applied, Error> {
+        let start = Instant::now();
+        let plan = PolicyPlan::of_delta(delta);
+        let _writer = self.policy_writer.lock().unwrap_or_else(PoisonError::into_inner);
+        while !self.write_policy(&plan, state)? {}
+        Ok(Applied { ops: plan.ops(), rows: plan.rows.len(), frontends: 0, took: start.elapsed() })
+    }
+
+    /// Replaces the policy in the kernel with this one.
+    ///
+    /// # Errors
+    /// As for [`Datapath::apply_policy`].
+    pub fn sync_policy(&self, state: &PolicyState) -> Result<Applied, Error> {
+        let start = Instant::now();
+        let _writer = self.policy_writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let plan = loop {
+            let plan = PolicyPlan::of_state(state, &self.inspect().policy_dump()?);
+            if self.write_policy(&plan, state)? {
+                break plan;
+            }
+        };
+        // Endpoints that come later get their flags from here, and some may have come meanwhile.
+        let all = PolicyPlan::of_state(state, &PolicyDump::default());
+        self.with_growth(|held, inspector| {
+            held.enforced = all.endpoints.iter().copied().collect();
+            set_flags(&inspector.maps, &all, !ENFORCED)
+        })?;
+        self.complete(TableSet::Policy)?;
+        Ok(Applied { ops: plan.ops(), rows: plan.rows.len(), frontends: 0, took: start.elapsed() })
+    }
+
+    /// Applies a plan. `false` if a map had to grow, and nothing is committed. Services do not wait
+    /// for the rows, whose maps nothing else writes or replaces.
+    fn write_policy(&self, plan: &PolicyPlan, state: &PolicyState) -> Result<bool, Error> {
+        let is_unsettled = self.with_growth(|held, inspector| {
+            check_fit(&inspector.maps, state)?;
+            before_commit(held, &inspector.maps, plan)
+        })?;
+        match if plan.versioned_changes() > 0 { self.inspect().maps.commit(plan) } else { Ok(()) } {
+            Err(Error::Full(full)) => return self.grow(&mut self.state(), full).map(|()| false),
+            committed => committed?,
+        }
+        self.with_growth(|held, inspector| after_commit(held, &inspector.maps, plan, is_unsettled))?;
+        self.inspect().maps.clean_up(plan)?;
+        self.with_growth(|_, inspector| remove_names(&inspector.maps, plan)).map(|()| true)
+    }
+}
+
+fn check_fit(maps: &Maps, state: &PolicyState) -> Result<(), Error> {
+    let (policy, identities, blocks) = (maps.policy.info()?, maps.identities.info()?, maps.blocks.info()?);
+    let capacity = |map| match map {
+        "POLICY" => policy.max_entries,
+        "IDENTITIES" => identities.max_entries,
+        _ => blocks.max_entries,
+    };
+    Ok(fits(state, capacity)?)
+}
+
+/// Around the commit, endpoints are enforced in the directions of both states. Returns whether the
+/// last transaction was incomplete.
+fn before_commit(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<bool, Error> {
+    let key = |id| NameKey { kind: NAME_POLICY, id };
+    let names: Vec<_> = plan.names.iter().map(|(id, name)| (key(*id), Name::new(name))).collect();
+    maps.names.put_all(&names)?;
+    maps.domains.put_all(&plan.domains.iter().map(|(pattern, id)| (Name::new(pattern), *id)).collect::<Vec<_>>())?;
+    // An earlier daemon, or a write that failed, may also have ended before the generation.
+    let is_unsettled = !std::mem::take(&mut state.is_policy_settled);
+    if is_unsettled {
+        maps.roll_back()?;
+    }
+    set_flags(maps, plan, !0)?;
+    plan.endpoints.iter().for_each(|&(address, flags)| *state.enforced.entry(address).or_default() |= flags);
+    // The node has no rows unless a policy selects it, and would be isolated without them.
+    plan.node.map_or(Ok(()), |flags| set_node_flags(state, maps, flags & state.config.node_policy()))?;
+    Ok(is_unsettled)
+}
+
+/// The generation follows the commit, so that flows are evaluated again by the new tables.
+fn after_commit(state: &mut State, maps: &Maps, plan: &PolicyPlan, is_unsettled: bool) -> Result<(), Error> {
+    plan.node.map_or(Ok(()), |flags| set_node_flags(state, maps, flags))?;
+    set_flags(maps, plan, !ENFORCED)?;
+    state.enforced.extend(plan.endpoints.iter().copied());
+    for address in &plan.removed_endpoints {
+        state.enforced.remove(address);
+    }
+    if plan.changes() > 0 || is_unsettled {
+        let held = maps.policy_state.get(&0)?.unwrap_or_default();
+        // The seed never changes, because counters are found by it.
+        let seed = if held.seed == 0 { RandomState::new().hash_one(()) as u32 | 1 } else { held.seed };
+        maps.policy_state.put(&0, &PolicyEpoch { generation: held.generation.wrapping_add(1), seed })?;
+    }
+    state.is_policy_settled = true;
+    Ok(())
+}
+
+fn remove_names(maps: &Maps, plan: &PolicyPlan) -> Result<(), Error> {
+    for pattern in &plan.removed_domains {
+        maps.domains.delete(&Name::new(pattern))?;
+    }
+    for &id in &plan.removed_names {
+        maps.names.delete(&NameKey { kind: NAME_POLICY, id })?;
+    }
+    if !plan.removed_names.is_empty() {
+        let gone: BTreeSet<u32> = plan.removed_names.iter().copied().collect();
+        for (rule, _) in maps.policy_hits.dump_per_cpu()? {
+            if gone.contains(&rule.policy) {
+                maps.policy_hits.delete(&rule)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn set_node_flags(state: &mut State, maps: &Maps, flags: u32) -> Result<(), Error> {
+    state.config.set_node_policy(flags);
+    maps.config.put(&0, &state.config)
+}
+
+/// Gives the plan's endpoints their flags, and of those that they have the ones in `kept`.
+fn set_flags(maps: &Maps, plan: &PolicyPlan, kept: u32) -> Result<(), Error> {
+    for &(address, flags) in &plan.endpoints {
+        let slot = Ip::from(address);
+        if let Some(held) = maps.endpoints.get(&slot)?.filter(|held| held.flags != flags | held.flags & kept) {
+            maps.endpoints.put(&slot, &Endpoint { flags: flags | held.flags & kept, ..held })?;
+        }
+    }
+    Ok(())
+}

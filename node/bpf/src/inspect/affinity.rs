@@ -1,0 +1,55 @@
+//! Session affinity entries.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+
+use skep_abi::NAME_SERVICE;
+use skep_tables::client;
+
+use crate::kernel::clock::now_ns;
+use crate::{Error, Inspector};
+
+const NS_PER_S: u64 = 1_000_000_000;
+
+/// A client of a service with session affinity.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AffinityRow {
+    /// The address, or `netns COOKIE` inside the cluster.
+    pub client: String,
+    /// The service's name; empty if it has none.
+    pub service: String,
+    /// The service's id.
+    pub service_id: u32,
+    /// The client's last backend.
+    pub backend: SocketAddr,
+    /// Seconds until the affinity expires; 0 if it has.
+    pub expires_s: u32,
+}
+
+impl Inspector {
+    /// Session affinity entries, sorted by service.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn affinity(&self) -> Result<Vec<AffinityRow>, Error> {
+        let names = self.names(NAME_SERVICE)?;
+        let frontends = self.maps.services.dump()?.into_iter();
+        let timeouts: HashMap<u32, u32> =
+            frontends.map(|(_, frontend)| (frontend.service, frontend.affinity_timeout_s)).collect();
+        let now = now_ns();
+        let rows = self.maps.affinity.dump()?.into_iter().map(|(key, held)| {
+            let timeout = u64::from(timeouts.get(&key.service).copied().unwrap_or(0));
+            let silent = now.saturating_sub(held.used_ns) / NS_PER_S;
+            AffinityRow {
+                client: client(&key.client),
+                service: names.get(&key.service).cloned().unwrap_or_default(),
+                service_id: key.service,
+                backend: SocketAddr::new(held.addr.into(), held.port.get()),
+                expires_s: timeout.saturating_sub(silent) as u32,
+            }
+        });
+        let mut rows: Vec<AffinityRow> = rows.collect();
+        rows.sort_unstable_by(|a, b| (&a.service, &a.client).cmp(&(&b.service, &b.client)));
+        Ok(rows)
+    }
+}

@@ -1,0 +1,53 @@
+//! Measures the ring buffers, and the fragments that wait for their first.
+
+use std::io;
+use std::os::fd::AsFd as _;
+
+use aya::maps::MapData;
+use aya::programs::loaded_programs;
+use skep_abi::{MAPS, MapKind, MapSpec};
+
+use crate::error::Context as _;
+use crate::kernel::mapped::MappedRows;
+use crate::kernel::sys;
+use crate::{Error, Inspector};
+
+/// This map is not pinned, so it is found through a program.
+const HELD_FRAGMENTS: &str = "HELD_FRAGMENTS";
+
+impl Inspector {
+    /// How full each buffer is, from 0 to 1, by the name of its map. This consumes no entries.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn buffer_pressure(&self) -> Result<Vec<(&'static str, f64)>, Error> {
+        let rings = MAPS.iter().filter(|spec| spec.kind == MapKind::RingBuf);
+        let program = self.programs()?.into_iter().find(|row| row.name == "host_ingress");
+        let held = program.and_then(|row| find_map(row.id, HELD_FRAGMENTS)).map(|map| {
+            hash_pressure(&map).map(|used| (HELD_FRAGMENTS, used)).context(|| format!("list map {HELD_FRAGMENTS}"))
+        });
+        rings.map(|spec| Ok((spec.name, self.ring_pressure(spec)?))).chain(held).collect()
+    }
+
+    /// A ring's first page has the consumer's position, and its second page the producer's.
+    fn ring_pressure(&self, spec: &MapSpec) -> Result<f64, Error> {
+        // SAFETY: the call takes no pointer.
+        let words_per_page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as u32 / 8;
+        let (map, as_words) = (self.pins.require_map(spec)?, MapSpec { value_size: 8, ..*spec });
+        let words = MappedRows::<u64>::new(map.as_fd(), &as_words, words_per_page + 1, false)?;
+        let [produced, consumed] = [words_per_page, 0].map(|at| words.get(at).unwrap_or(0));
+        Ok(produced.saturating_sub(consumed) as f64 / f64::from(spec.entries))
+    }
+}
+
+/// `None` if the program has just been replaced.
+fn find_map(program_id: u32, name: &str) -> Option<MapData> {
+    let ids = loaded_programs().flatten().find(|program| program.id() == program_id)?.map_ids().ok()??;
+    let mut maps = ids.into_iter().filter_map(|id| MapData::from_id(id).ok());
+    maps.find(|map| map.info().is_ok_and(|info| info.name() == name.as_bytes()))
+}
+
+fn hash_pressure(map: &MapData) -> io::Result<f64> {
+    let fd = map.fd().as_fd();
+    Ok(sys::keys(fd)?.len() as f64 / f64::from(sys::info::<sys::MapInfo>(fd)?.max_entries))
+}

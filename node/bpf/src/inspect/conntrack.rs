@@ -1,0 +1,180 @@
+//! Reads the connection table (ADR 327).
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+
+use skep_abi::{
+    Be16, CONNTRACK, CT_ALLOWED, CT_COUNTS, CT_DENIED, CT_ENDED, CT_REPLY, CT_TICK_BITS, CtCounts, CtEntry, CtRow,
+    CtState, CtStatus, NAME_SERVICE, Tuple, ZONE_NODE,
+};
+use skep_logic::{snat_range, ticks_left};
+
+use crate::kernel::clock::{now_ns, ticks};
+use crate::kernel::mapped::MappedRows;
+use crate::{Error, Inspector};
+
+/// A tracked connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConnectionRow {
+    /// IANA protocol number.
+    pub proto: u8,
+    /// Client and server, as the client addresses them.
+    pub before: [SocketAddr; 2],
+    /// The same after translation.
+    pub after: [SocketAddr; 2],
+    /// Why it is tracked: a [`skep_abi::CtKind::name`], or `node-policy`.
+    pub kind: &'static str,
+    /// The service's name; empty if it has none.
+    pub service: String,
+    /// A [`CtState::name`], or `ended` if its backend was removed.
+    pub state: &'static str,
+    /// `allowed` or `denied`; empty if no policy has decided.
+    pub verdict: &'static str,
+    /// Seconds until it expires, if no packet comes.
+    pub expires_s: u32,
+    pub(crate) entry: CtEntry,
+}
+
+/// How full the connection table is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConnectionCounts {
+    /// Connections that are not closed.
+    pub open: u32,
+    /// Rows in use. Those of closed connections are reused when needed.
+    pub used: u32,
+    /// All rows.
+    pub rows: u32,
+}
+
+/// The unprivileged SNAT ports towards one destination.
+#[derive(Clone, Copy, Debug)]
+pub struct SnatPorts {
+    /// The destination, after translation.
+    pub destination: SocketAddr,
+    /// IANA protocol number.
+    pub proto: u8,
+    /// Ports in use.
+    pub used: u32,
+    /// Ports in the range.
+    pub max: u32,
+}
+
+impl SnatPorts {
+    /// The fraction in use.
+    pub fn pressure(&self) -> f64 {
+        f64::from(self.used) / f64::from(self.max)
+    }
+}
+
+impl ConnectionRow {
+    /// Whether `target` is the address or `ADDRESS:PORT` of an end, or the Service with or without
+    /// its port.
+    pub fn matches(&self, target: &str) -> bool {
+        let mut ends = self.before.iter().chain(&self.after);
+        match (target.parse::<IpAddr>(), target.parse::<SocketAddr>()) {
+            (Ok(address), _) => ends.any(|end| end.ip() == address),
+            (_, Ok(wanted)) => ends.any(|end| *end == wanted),
+            _ => self
+                .service
+                .strip_prefix(target)
+                .is_some_and(|rest| !target.is_empty() && (rest.is_empty() || rest.starts_with([':', ' ']))),
+        }
+    }
+}
+
+impl Inspector {
+    /// The tracked connections, sorted by destination.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn connections(&self) -> Result<Vec<ConnectionRow>, Error> {
+        let names = self.names(NAME_SERVICE)?;
+        let ends = |it: &Tuple| {
+            [(it.src, it.src_port), (it.dst, it.dst_port)].map(|(ip, port)| SocketAddr::new(ip.into(), port.get()))
+        };
+        let mut rows = Vec::new();
+        self.visit_connections(|row, entry, left| {
+            rows.push(ConnectionRow {
+                proto: row.original.proto,
+                before: ends(&row.original),
+                after: ends(&entry.to),
+                kind: if row.original.zone == ZONE_NODE { "node-policy" } else { entry.kind.name() },
+                service: match entry.service {
+                    0 => String::new(),
+                    id => names.get(&id).cloned().unwrap_or_else(|| format!("id {id}")),
+                },
+                state: if row.status.flags & CT_ENDED == 0 { row.status.state.name() } else { "ended" },
+                verdict: match row.verdict & (CT_ALLOWED | CT_DENIED) {
+                    CT_ALLOWED => "allowed",
+                    CT_DENIED => "denied",
+                    _ => "",
+                },
+                expires_s: ((u64::from(left) << CT_TICK_BITS) / 1_000_000_000) as u32,
+                entry: *entry,
+            });
+        })?;
+        rows.sort_unstable_by_key(|row| (row.before[1], row.before[0]));
+        Ok(rows)
+    }
+
+    /// The table's counters. They include expired connections that were not removed yet.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn connection_counts(&self) -> Result<ConnectionCounts, Error> {
+        let both = MappedRows::<CtCounts>::open(&self.pins, &CT_COUNTS, false)?.get(0).map(|it| [it.charged, it.used]);
+        let [open, used] = both.unwrap_or_default().map(|count| count.max(0).cast_unsigned());
+        Ok(ConnectionCounts { open, used, rows: self.config()?.ct_rows })
+    }
+
+    /// The SNAT ports in use towards each destination, the fullest first.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn snat_ports(&self) -> Result<Vec<SnatPorts>, Error> {
+        let (config, mut used) = (self.config()?, HashMap::<_, u32>::new());
+        self.visit_connections(|row, CtEntry { to, kind, .. }, _| {
+            let (first, last) = snat_range(&config, *kind);
+            // A flow that keeps its client's address shares no ports with others.
+            if to.src != row.original.src && (first..=last).contains(&to.src_port.get()) {
+                *used.entry((Tuple { src_port: Be16::new(0), ..*to }, u32::from(last - first) + 1)).or_default() += 1;
+            }
+        })?;
+        let row = |((to, max), used): ((Tuple, _), _)| SnatPorts {
+            destination: SocketAddr::new(to.dst.into(), to.dst_port.get()),
+            proto: to.proto,
+            used,
+            max,
+        };
+        let mut all: Vec<_> = used.into_iter().map(row).collect();
+        all.sort_by(|a, b| b.pressure().total_cmp(&a.pressure()).then(a.destination.cmp(&b.destination)));
+        Ok(all)
+    }
+
+    /// Calls `visit` with each connection's row, the entry of its client, and its remaining ticks.
+    pub(crate) fn visit_connections(&self, mut visit: impl FnMut(&CtRow, &CtEntry, u32)) -> Result<(), Error> {
+        if self.connection_counts()?.used == 0 {
+            return Ok(());
+        }
+        let rows = MappedRows::<CtRow>::open(&self.pins, &CONNTRACK, false)?;
+        let (timeouts, now, mut cursor) = (self.config()?.ct_timeouts, ticks(now_ns()), None);
+        loop {
+            let (batch, is_last) = self.maps.ct_index.next_batch(&mut cursor)?;
+            for (_, entry) in batch.iter().filter(|(_, entry)| entry.flags & CT_REPLY == 0) {
+                if let Some(row) = rows.get(entry.row).filter(|row| is_of(row.status, entry))
+                    && let Ok(left) = ticks_left(row.status, &timeouts, now).try_into()
+                {
+                    visit(&row, entry, left);
+                }
+            }
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Whether a row with this status has the connection of an entry.
+pub(crate) fn is_of(status: CtStatus, entry: &CtEntry) -> bool {
+    status.serial == entry.serial && status.state > CtState::DELETED
+}

@@ -1,0 +1,111 @@
+//! Flow events, which programs report to watchers.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use aya::Pod;
+use aya::maps::{Map, MapData, RingBuf};
+use skep_abi::{FlowEvent, Ip, MapSpec, NAME_ENDPOINT, NAME_SERVICE, NameKey};
+
+use crate::error::Context as _;
+use crate::inspect::stats::port_name;
+use crate::kernel::clock::now_ns;
+use crate::kernel::probe;
+use crate::loader::pin::Pins;
+use crate::{Error, Inspector};
+
+/// Reads the events. There must be only one reader.
+pub struct FlowEvents {
+    pub(crate) ring: RingBuf<MapData>,
+}
+
+impl std::fmt::Debug for FlowEvents {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("FlowEvents").finish_non_exhaustive()
+    }
+}
+
+impl FlowEvents {
+    /// The next event, if there is one. Programs do not wake the reader.
+    pub fn next_event(&mut self) -> Option<FlowEvent> {
+        next_item(&mut self.ring)
+    }
+}
+
+pub(crate) fn open_ring(pins: &Pins, spec: &MapSpec) -> Result<RingBuf<MapData>, Error> {
+    let what = || format!("open ring buffer {}", spec.name);
+    let data = MapData::from_fd(pins.require_map(spec)?).map_err(std::io::Error::other).context(what)?;
+    RingBuf::try_from(Map::RingBuf(data)).map_err(std::io::Error::other).context(what)
+}
+
+pub(crate) fn next_item<T: Pod>(ring: &mut RingBuf<MapData>) -> Option<T> {
+    let item = ring.next().filter(|item| item.len() >= size_of::<T>())?;
+    // SAFETY: the length was checked, and any bytes are a valid value.
+    Some(unsafe { item.as_ptr().cast::<T>().read_unaligned() })
+}
+
+impl Inspector {
+    /// The service port with an id, as `namespace/name:port`.
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    pub fn service_name(&self, id: u32) -> Result<Option<String>, Error> {
+        let name = self.maps.names.get(&NameKey { kind: NAME_SERVICE, id })?;
+        Ok(name.map(|name| port_name(name.as_str()).to_owned()))
+    }
+
+    /// The ids of a Service (`namespace/name`), or of one of its ports (`namespace/name:port`).
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    pub fn service_ids(&self, service: &str) -> Result<Vec<u32>, Error> {
+        let is_named = |name: &str| {
+            let name = port_name(name);
+            name == service || name.rsplit_once(':').is_some_and(|(name, _)| name == service)
+        };
+        let names = self.names(NAME_SERVICE)?.into_iter().filter(|(_, name)| is_named(name));
+        let mut ids: Vec<u32> = names.map(|(id, _)| id).collect();
+        ids.sort_unstable();
+        Ok(ids)
+    }
+
+    /// The local pod that has an address, as `namespace/name`.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn pod_name(&self, address: IpAddr) -> Result<Option<String>, Error> {
+        let Some(endpoint) = self.maps.endpoints.get(&Ip::from(address))? else { return Ok(None) };
+        let name = self.maps.names.get(&NameKey { kind: NAME_ENDPOINT, id: endpoint.id })?;
+        Ok(name.map(|name| name.as_str().to_owned()))
+    }
+
+    /// The node's own network namespace, by its cookie, and its address of a family.
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    pub fn own_netns(&self, v4: bool) -> Result<(u64, Option<IpAddr>), Error> {
+        let config = self.maps.config.get(&0)?.unwrap_or_default();
+        let address = if v4 { config.node_v4 } else { config.node_v6 };
+        Ok((config.netns_cookie, (!address.is_none()).then(|| address.into())))
+    }
+}
+
+/// The cookies of network namespaces; `None` for those that no longer exist.
+pub fn netns_cookies(paths: &[PathBuf]) -> Vec<Option<u64>> {
+    let read = |path: &PathBuf| {
+        let file = std::fs::File::open(path).ok()?;
+        nix::sched::setns(file, nix::sched::CloneFlags::CLONE_NEWNET).ok()?;
+        probe::netns_cookie().ok()
+    };
+    // On a thread that then ends, because it does not return to its own namespace.
+    let read_all = || paths.iter().map(read).collect();
+    std::thread::scope(|scope| scope.spawn(read_all).join()).unwrap_or_default()
+}
+
+/// The time of an event, by the clock that programs use.
+pub fn event_time(time_ns: u64) -> SystemTime {
+    SystemTime::now()
+        .checked_sub(Duration::from_nanos(now_ns().saturating_sub(time_ns)))
+        .unwrap_or(SystemTime::UNIX_EPOCH)
+}

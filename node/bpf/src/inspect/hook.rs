@@ -1,0 +1,176 @@
+//! Compares the programs attached to interfaces with the expected ones.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd as _;
+use std::path::Path;
+
+use skep_abi::CONFIG_FOREIGN;
+use skep_tables::Difference;
+
+use crate::error::Context as _;
+use crate::kernel::clsact::Clsact;
+use crate::kernel::probe::has_tcx;
+use crate::kernel::sys;
+use crate::loader::attach::{
+    AT_CGROUP, AT_L3_UPLINK, AT_OVERLAY, AT_POD, AT_UPLINK, AT_WIREGUARD, TCX_EGRESS, TCX_INGRESS, l3_links, link_info,
+    link_name, wireguard_links,
+};
+use crate::{Error, Inspector};
+
+/// The programs that an interface should have: pin name prefix, program and attach type.
+type Expected = &'static [(&'static str, &'static str, u32)];
+
+/// The programs at a hook of an interface.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Hook {
+    /// The hash of our program's code; `None` if it is not attached.
+    pub(crate) own: Option<[u8; 8]>,
+    /// Third-party programs that run before ours, as `NAME (id ID)`.
+    pub(crate) before: Vec<String>,
+    /// Third-party programs that run after ours.
+    pub(crate) after: Vec<String>,
+}
+
+impl Inspector {
+    /// The interface hook where one of our programs belongs. `pin` names its pinned link.
+    pub(crate) fn hook(&self, pin: &str, ifindex: u32, attach_type: u32) -> Result<Hook, Error> {
+        let what = || format!("inspect the programs of interface {ifindex}");
+        let held = self.pinned_program(pin).context(what)?;
+        let chain = AT_L3_UPLINK.iter().map(|(prefix, ..)| self.pinned_program(&format!("{prefix}{ifindex}")));
+        let chain: Vec<u32> = chain.collect::<io::Result<_>>().context(what)?;
+        let mut hook = Hook::default();
+        let ids = if self.pins.link(pin).is_symlink() || !has_tcx() {
+            Clsact::open().and_then(|clsact| clsact.programs(ifindex, attach_type == TCX_INGRESS))
+        } else {
+            sys::programs_at(ifindex, attach_type)
+        };
+        for id in ids.context(what)? {
+            let Some(info) = program_info(id).context(what)? else { continue };
+            if id == held {
+                hook.own = Some(info.tag);
+            }
+            if id == held || chain.contains(&id) {
+                continue;
+            }
+            let text = program_text(id, &info);
+            if hook.own.is_none() { hook.before.push(text) } else { hook.after.push(text) }
+        }
+        Ok(hook)
+    }
+
+    /// The ID of a pinned link's program; 0 if there is no such link.
+    fn pinned_program(&self, pin: &str) -> io::Result<u32> {
+        Ok(link_info(&self.pins.link(pin))?.map_or(0, |link| link.prog_id))
+    }
+
+    /// Whether a socket program is attached.
+    pub(crate) fn is_at_sockets(&self, program: &str) -> Result<bool, Error> {
+        let path = self.pins.link(&format!("cgroup_{program}"));
+        let what = || format!("inspect {}", path.display());
+        let Some(link) = sys::open_pin(&path).context(what)? else { return Ok(false) };
+        // A detached link has no target.
+        Ok(sys::info::<sys::LinkInfo>(link.as_fd()).context(what)?.target != 0)
+    }
+
+    /// Third-party programs at our socket hooks for `cgroup`, including those attached to its
+    /// ancestors. They are expected if another CNI manages the pod network.
+    pub(crate) fn verify_sockets(&self, cgroup: &Path) -> Result<Vec<Difference>, Error> {
+        if self.pins.has_former() || self.config()?.flags & CONFIG_FOREIGN != 0 {
+            return Ok(Vec::new());
+        }
+        let what = || format!("inspect the programs of {}", cgroup.display());
+        let dir = File::open(cgroup).context(what)?;
+        let mut found = Vec::new();
+        for (program, attach_type) in AT_CGROUP {
+            let own = self.pinned_program(&format!("cgroup_{program}")).context(what)?;
+            for id in sys::programs_of_sockets(dir.as_fd(), attach_type).context(what)? {
+                if id != own
+                    && let Some(info) = program_info(id).context(what)?
+                {
+                    found.push(difference(format!("cgroup {program}"), "", &program_text(id, &info)));
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Hooks that lack our program, and third-party programs at our interface hooks. Call it in the
+    /// node's network namespace.
+    ///
+    /// # Errors
+    /// The kernel does not list its programs.
+    pub fn verify_programs(&self) -> Result<Vec<Difference>, Error> {
+        self.require_node_netns()?;
+        // Programs of an earlier version run until the new maps are complete.
+        if self.pins.has_former() {
+            return Ok(Vec::new());
+        }
+        let mut found = Vec::new();
+        for (program, _) in AT_CGROUP {
+            if !self.is_at_sockets(program)? {
+                found.push(difference(format!("cgroup {program}"), program, ""));
+            }
+        }
+        let config = self.config()?;
+        for (ifindex, (place, hooks)) in self.links_with_programs(config.overlay)? {
+            let is_shared = config.flags & CONFIG_FOREIGN != 0
+                || self.maps.links.get(&ifindex)?.is_some_and(|link| link.is_secondary != 0);
+            for &(prefix, program, attach_type) in hooks {
+                let pin = if ifindex == config.overlay { prefix.to_owned() } else { format!("{prefix}{ifindex}") };
+                let hook = match self.hook(&pin, ifindex, attach_type) {
+                    Err(Error::Sys { source, .. }) if source.raw_os_error() == Some(libc::ENODEV) => Hook::default(),
+                    hook => hook?,
+                };
+                let direction = if attach_type == TCX_INGRESS { "ingress" } else { "egress" };
+                let key = format!("tc {direction} {place}");
+                if hook.own.is_none() {
+                    found.push(difference(key.clone(), program, ""));
+                }
+                // Another CNI, or the owner of a secondary interface, may have programs too.
+                let others = hook.before.iter().chain(&hook.after).filter(|_| !is_shared);
+                found.extend(others.map(|other| difference(key.clone(), "", other)));
+            }
+        }
+        Ok(found)
+    }
+
+    /// The interfaces that should have programs, with their names and those programs.
+    fn links_with_programs(&self, overlay: u32) -> Result<BTreeMap<u32, (String, Expected)>, Error> {
+        let pods = self.endpoints()?.into_iter().map(|row| (row.ifindex, (row.pod, &AT_POD[..])));
+        let l3_links = l3_links()?;
+        let expected = |ifindex| if l3_links.contains(&ifindex) { &AT_L3_UPLINK[..] } else { &AT_UPLINK[..] };
+        let uplinks = self.maps.links.dump()?.into_iter().map(|(ifindex, _)| (ifindex, expected(ifindex)));
+        let links = uplinks.chain((overlay != 0).then_some((overlay, &AT_OVERLAY[..])));
+        let links = links.chain(wireguard_links().into_iter().map(|ifindex| (ifindex, &AT_WIREGUARD[..])));
+        Ok(pods.chain(links.map(|(ifindex, hooks)| (ifindex, (link_name(ifindex), hooks)))).collect())
+    }
+}
+
+/// `None` if the program was detached just now.
+pub(crate) fn program_info(id: u32) -> io::Result<Option<sys::ProgInfo>> {
+    match sys::program_by_id(id) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        opened => sys::info(opened?.as_fd()).map(Some),
+    }
+}
+
+/// `NAME (id ID)`
+fn program_text(id: u32, info: &sys::ProgInfo) -> String {
+    let name = info.name.split(|&byte| byte == 0).next().unwrap_or_default();
+    format!("{} (id {id})", String::from_utf8_lossy(name))
+}
+
+/// Pin and attach type of a program on an interface.
+pub(crate) fn place(program: &str, ifindex: u32, overlay: u32) -> (String, u32) {
+    if ifindex == overlay {
+        return ("overlay_ingress".to_owned(), TCX_INGRESS);
+    }
+    let found = AT_POD.iter().chain(&AT_UPLINK).find(|(_, name, _)| *name == program);
+    found.map_or_else(|| (String::new(), TCX_EGRESS), |(prefix, _, kind)| (format!("{prefix}{ifindex}"), *kind))
+}
+
+fn difference(key: String, desired: &str, held: &str) -> Difference {
+    Difference { table: "PROGRAMS", key, desired: desired.to_owned(), held: held.to_owned() }
+}

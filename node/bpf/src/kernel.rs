@@ -1,0 +1,10 @@
+//! The kernel's interfaces: bpf(2), maps, netlink and the clock.
+
+pub(crate) mod clock;
+pub(crate) mod clsact;
+pub(crate) mod mapped;
+pub(crate) mod netlink;
+pub(crate) mod probe;
+pub(crate) mod stack;
+pub(crate) mod sys;
+pub(crate) mod table;

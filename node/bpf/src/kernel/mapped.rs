@@ -1,0 +1,102 @@
+//! Arrays that are mapped into memory, so that rows are written without system calls.
+
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
+use std::ptr::NonNull;
+use std::sync::atomic::{AtomicU64, Ordering, fence};
+
+use aya::Pod;
+use skep_abi::MapSpec;
+
+use crate::Error;
+use crate::error::Context as _;
+use crate::kernel::sys;
+use crate::loader::pin::Pins;
+
+/// An array of `T`.
+#[derive(Debug)]
+pub(crate) struct MappedRows<T> {
+    rows: NonNull<T>,
+    len: u32,
+}
+
+// SAFETY: the mapping belongs to no thread. Writes need `&mut self`, and programs only read.
+unsafe impl<T: Pod> Send for MappedRows<T> {}
+// SAFETY: `&self` only reads integers, and nothing else in this process writes them at the same
+// time.
+unsafe impl<T: Pod> Sync for MappedRows<T> {}
+
+impl<T: Pod> MappedRows<T> {
+    /// Maps a pinned array, after a check of its layout.
+    pub(crate) fn open(pins: &Pins, spec: &MapSpec, writable: bool) -> Result<Self, Error> {
+        let map = pins.require_map(spec)?;
+        let info: sys::MapInfo = sys::info(map.as_fd()).context(|| format!("inspect map {}", spec.name))?;
+        Self::new(map.as_fd(), spec, info.max_entries, writable)
+    }
+
+    /// Maps an array of `len` rows whose layout was checked.
+    pub(crate) fn new(map: BorrowedFd<'_>, spec: &MapSpec, len: u32, writable: bool) -> Result<Self, Error> {
+        // The kernel pads elements of arrays to 8 bytes, so the size of a row must be a multiple of
+        // that.
+        const { assert!(size_of::<T>().is_multiple_of(8)) };
+        assert!(size_of::<T>() == spec.value_size as usize, "the row type matches the spec");
+        let bytes = len as usize * size_of::<T>();
+        let protection = if writable { libc::PROT_READ | libc::PROT_WRITE } else { libc::PROT_READ };
+        // SAFETY: this is a new shared mapping of an array map, and the kernel checks the length.
+        let at = unsafe { libc::mmap(std::ptr::null_mut(), bytes, protection, libc::MAP_SHARED, map.as_raw_fd(), 0) };
+        if at == libc::MAP_FAILED {
+            return Err(std::io::Error::last_os_error()).context(|| format!("map {} into memory", spec.name));
+        }
+        let rows = NonNull::new(at.cast()).expect("mmap without MAP_FIXED never maps at address 0");
+        Ok(Self { rows, len })
+    }
+
+    /// Number of rows.
+    pub(crate) const fn len(&self) -> u32 {
+        self.len
+    }
+
+    /// Writes a list that no service uses yet.
+    pub(crate) fn store(&mut self, base: u32, list: &[T]) {
+        assert!(base as usize + list.len() <= self.len as usize, "the allocator hands out rows of the table");
+        for (row, value) in (base as usize..).zip(list) {
+            // SAFETY: the assertion above checks the bounds, and a mapping is aligned to a page.
+            // The write is volatile because programs read it.
+            unsafe { self.rows.as_ptr().add(row).write_volatile(*value) };
+        }
+        // arm64 reorders stores, and the rows must be visible before the entry that points to them.
+        // Programs need no barrier: a row's address depends on that entry.
+        fence(Ordering::Release);
+    }
+
+    /// A copy of a row.
+    pub(crate) fn get(&self, row: u32) -> Option<T> {
+        // SAFETY: as for `load`.
+        (row < self.len).then(|| unsafe { self.rows.as_ptr().add(row as usize).read_volatile() })
+    }
+
+    /// A copy of the first `len` rows, or of all if there are fewer.
+    pub(crate) fn load(&self, len: u32) -> Vec<T> {
+        // SAFETY: in bounds and aligned. If the daemon writes a row at the same time, its content
+        // may be mixed, and any bytes are a valid row.
+        let read = |row: u32| unsafe { self.rows.as_ptr().add(row as usize).read_volatile() };
+        (0..len.min(self.len)).map(read).collect()
+    }
+}
+
+impl<T> MappedRows<T> {
+    /// A 64-bit word of a row, by its offset in bytes. Programs may write it too.
+    pub(crate) fn word(&self, row: u32, offset: usize) -> &AtomicU64 {
+        assert!(row < self.len && offset.is_multiple_of(8) && offset < size_of::<T>(), "the offset is that of a field");
+        // SAFETY: the word is within the mapping, which is aligned to a page and outlives the
+        // reference.
+        unsafe { AtomicU64::from_ptr(self.rows.as_ptr().add(row as usize).byte_add(offset).cast()) }
+    }
+}
+
+impl<T> Drop for MappedRows<T> {
+    fn drop(&mut self) {
+        let bytes = self.len as usize * size_of::<T>();
+        // SAFETY: this is the mapping that `new` made, and no reference into it outlives `self`.
+        unsafe { libc::munmap(self.rows.as_ptr().cast(), bytes) };
+    }
+}

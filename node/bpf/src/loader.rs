@@ -1,0 +1,10 @@
+//! Loads, pins, attaches and replaces programs and maps.
+
+pub(crate) mod attach;
+pub(crate) mod grow;
+pub(crate) mod load;
+pub(crate) mod migrate;
+pub(crate) mod options;
+pub(crate) mod pin;
+pub(crate) mod uplink;
+pub(crate) mod xdp;

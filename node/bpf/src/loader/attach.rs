@@ -1,0 +1,356 @@
+//! Program attachments. Each is a pinned bpf link, so that a later daemon can replace its program.
+//! Without tcx, tc programs are filters instead ([`crate::clsact`]).
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use nix::sys::socket::SockaddrStorage;
+use skep_netmodel::WIREGUARD_DEVICES;
+
+use crate::Error;
+use crate::error::Context as _;
+use crate::kernel::clsact::{Clsact, Filter};
+use crate::kernel::sys;
+use crate::loader::load::Programs;
+use crate::loader::pin::Pins;
+
+/// Programs at the node's cgroup, with their `bpf_attach_type`.
+pub(crate) const AT_CGROUP: [(&str, u32); 11] = [
+    ("connect4", 10),
+    ("connect6", 11),
+    ("post_bind4", 12),
+    ("post_bind6", 13),
+    ("sendmsg4", 14),
+    ("sendmsg6", 15),
+    ("recvmsg4", 19),
+    ("recvmsg6", 20),
+    ("getpeername4", 29),
+    ("getpeername6", 30),
+    ("sock_ops", 3),
+];
+
+pub(crate) const TCX_INGRESS: u32 = 46;
+pub(crate) const TCX_EGRESS: u32 = 47;
+const XDP: u32 = 37;
+const NETKIT_PEER: u32 = 55;
+
+/// Link types of the kernel.
+pub(crate) const LINK_CGROUP: u32 = 3;
+pub(crate) const LINK_XDP: u32 = 6;
+pub(crate) const LINK_TCX: u32 = 11;
+pub(crate) const LINK_NETKIT: u32 = 13;
+/// Stands for a filter.
+pub(crate) const LINK_CLSACT: u32 = u32::MAX;
+
+/// Programs for a kind of interface, in attach order: pin name prefix (followed by the ifindex),
+/// program and attach type.
+pub(crate) type AtLink<const N: usize = 2> = [(&'static str, &'static str, u32); N];
+
+/// At the host side of a pod's veth. Packets to the pod are checked before the pod can send any.
+pub(crate) static AT_POD: AtLink = [("podin_", "pod_ingress", TCX_EGRESS), ("pod_", "pod_egress", TCX_INGRESS)];
+/// Also at the pod's side of a netkit pair. It is only a shortcut.
+pub(crate) static AT_NETKIT: AtLink<1> = [("netkit_", "pod_netkit", NETKIT_PEER)];
+/// At external interfaces. Replies must be translated before the first request comes in.
+pub(crate) static AT_UPLINK: AtLink =
+    [("host_egress_", "host_egress", TCX_EGRESS), ("host_ingress_", "host_ingress", TCX_INGRESS)];
+/// At external interfaces without a link-layer header. At each hook they run in this order. They
+/// add a temporary header, since a variable header length would slow down all interfaces.
+pub(crate) static AT_L3_UPLINK: AtLink<5> = [
+    ("l3_egress_", "l3_egress", TCX_EGRESS),
+    AT_UPLINK[0],
+    ("l3_strip_", "l3_strip", TCX_EGRESS),
+    ("l3_ingress_", "l3_ingress", TCX_INGRESS),
+    AT_UPLINK[1],
+];
+/// At the tunnel's device. There is only one, so the pin names have no ifindex.
+pub(crate) static AT_OVERLAY: AtLink =
+    [("overlay_egress", "overlay_egress", TCX_EGRESS), ("overlay_ingress", "overlay_ingress", TCX_INGRESS)];
+/// At Skep's WireGuard devices.
+pub(crate) static AT_WIREGUARD: AtLink<1> = [("wireguard_", "wg_ingress", TCX_INGRESS)];
+
+/// In the drivers of these interfaces.
+const IN_DRIVER: AtLink<1> = [("xdp_", "host_xdp", XDP)];
+/// `XDP_FLAGS_DRV_MODE`
+const NATIVE: u32 = 1 << 2;
+
+/// Attaches the socket programs. `recvmsg` and `getpeername` come first, so that no application
+/// sees a backend's address.
+pub(crate) fn attach_cgroup(pins: &Pins, programs: &Programs, cgroup: &Path) -> Result<(), Error> {
+    let dir = File::open(cgroup).context(|| format!("open {}", cgroup.display()))?;
+    let id = dir.metadata().context(|| format!("inspect {}", cgroup.display()))?.ino();
+    for (program, attach_type) in AT_CGROUP.into_iter().rev() {
+        let target = Target { fd_or_ifindex: dir.as_raw_fd() as u32, id, attach_type, flags: 0 };
+        attach(pins, &format!("cgroup_{program}"), programs.get(program).as_fd(), &target)?;
+    }
+    Ok(())
+}
+
+/// Attaches the programs of an external interface.
+pub(crate) fn attach_uplink(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
+    attach_link(pins, programs, &AT_UPLINK, ifindex)
+}
+
+/// Attaches the programs of an external interface without a link-layer header: all of them or none,
+/// because a part of them would corrupt its packets.
+pub(crate) fn attach_l3_uplink(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
+    let detach_all = || retain_uplinks(pins, |other| other != ifindex);
+    // A missing program would be appended, out of order.
+    if !has_link(pins, &AT_L3_UPLINK, ifindex)? {
+        detach_all()?;
+    }
+    attach_link(pins, programs, &AT_L3_UPLINK, ifindex).or_else(|error| detach_all().and(Err(error)))
+}
+
+/// The interfaces of the calling thread's network namespace that have no Ethernet header.
+pub(crate) fn l3_links() -> Result<Vec<u32>, Error> {
+    let all = nix::ifaddrs::getifaddrs().context(|| "list interfaces".to_owned())?;
+    let is_l3 = |address: SockaddrStorage| address.as_link_addr().is_some_and(|own| own.hatype() != libc::ARPHRD_ETHER);
+    Ok(all
+        .filter(|link| link.address.is_none_or(is_l3))
+        .filter_map(|link| link_index(&link.interface_name).ok())
+        .collect())
+}
+
+/// Detaches the programs of external interfaces for which `is_kept` is false.
+pub(crate) fn retain_uplinks(pins: &Pins, is_kept: impl Fn(u32) -> bool) -> Result<(), Error> {
+    for name in pins.links()? {
+        if find_uplink(&name).is_some_and(|(ifindex, ..)| !is_kept(ifindex)) {
+            detach(pins, &name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Attaches the XDP program to an interface.
+pub(crate) fn attach_driver(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
+    attach_link(pins, programs, &IN_DRIVER, ifindex).map_err(|error| match error {
+        Error::Sys { source, .. } => Error::Xdp { ifindex, source },
+        other => other,
+    })
+}
+
+/// Detaches the XDP program from an interface.
+pub(crate) fn detach_driver(pins: &Pins, ifindex: u32) -> Result<(), Error> {
+    IN_DRIVER.iter().try_for_each(|(prefix, _, _)| detach(pins, &format!("{prefix}{ifindex}")))
+}
+
+/// Attaches the programs of the tunnel's device, or detaches them if `ifindex` is `None`.
+pub(crate) fn attach_overlay(pins: &Pins, programs: &Programs, ifindex: Option<u32>) -> Result<(), Error> {
+    AT_OVERLAY.into_iter().try_for_each(|(pin, program, kind)| match ifindex {
+        Some(ifindex) => attach(pins, pin, programs.get(program).as_fd(), &Target::link(ifindex, kind)),
+        None => detach(pins, pin),
+    })
+}
+
+/// Skep's WireGuard devices in the calling thread's network namespace.
+pub(crate) fn wireguard_links() -> Vec<u32> {
+    WIREGUARD_DEVICES.iter().filter_map(|name| link_index(name).ok()).collect()
+}
+
+/// Attaches the program of a WireGuard device.
+pub(crate) fn attach_wireguard(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
+    attach_link(pins, programs, &AT_WIREGUARD, ifindex)
+}
+
+/// Attaches the programs of a pod's veth or netkit pair, by its host side.
+pub(crate) fn attach_pod(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
+    attach_link(pins, programs, &AT_POD, ifindex)?;
+    match attach_link(pins, programs, &AT_NETKIT, ifindex) {
+        // The interface is a veth, or the kernel has no netkit.
+        Err(Error::Sys { source, .. }) if matches!(source.raw_os_error(), Some(libc::ENXIO | libc::EINVAL)) => Ok(()),
+        attached => attached,
+    }
+}
+
+fn attach_link(pins: &Pins, programs: &Programs, all: &[(&str, &str, u32)], ifindex: u32) -> Result<(), Error> {
+    for (prefix, program, attach_type) in all {
+        let target = Target::link(ifindex, *attach_type);
+        attach(pins, &format!("{prefix}{ifindex}"), programs.get(program).as_fd(), &target)?;
+    }
+    Ok(())
+}
+
+/// Whether a pod's veth has its programs, of any version.
+pub(crate) fn has_pod(pins: &Pins, ifindex: u32) -> Result<bool, Error> {
+    has_link(pins, &AT_POD, ifindex)
+}
+
+fn has_link(pins: &Pins, all: &[(&str, &str, u32)], ifindex: u32) -> Result<bool, Error> {
+    for (prefix, _, attach_type) in all {
+        if !is_attached(pins, &format!("{prefix}{ifindex}"), &Target::link(ifindex, *attach_type))? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Detaches the programs of a pod's veth.
+pub(crate) fn detach_pod(pins: &Pins, ifindex: u32) -> Result<(), Error> {
+    AT_NETKIT.iter().chain(&AT_POD).try_for_each(|(prefix, _, _)| detach(pins, &format!("{prefix}{ifindex}")))
+}
+
+/// Interface index, program and attach type of a pin, by its name.
+pub(crate) fn find(all: &[(&str, &'static str, u32)], name: &str) -> Option<(u32, &'static str, u32)> {
+    all.iter().find_map(|&(prefix, program, attach_type)| {
+        Some((name.strip_prefix(prefix)?.parse().ok()?, program, attach_type))
+    })
+}
+
+/// As [`find`], for external interfaces.
+fn find_uplink(name: &str) -> Option<(u32, &'static str, u32)> {
+    find(&AT_L3_UPLINK, name).or_else(|| find(&IN_DRIVER, name))
+}
+
+/// Replaces the programs of all interfaces that an earlier daemon attached. Removes the pins of
+/// interfaces that no longer exist.
+pub(crate) fn adopt_links(pins: &Pins, programs: &Programs) -> Result<(), Error> {
+    for name in pins.links()? {
+        let known = [&AT_POD[..], &AT_NETKIT, &AT_WIREGUARD]
+            .iter()
+            .find_map(|all| find(all, &name))
+            .or_else(|| find_uplink(&name));
+        let Some((ifindex, program, attach_type)) = known else { continue };
+        if !replace(pins, &name, programs.get(program).as_fd(), &Target::link(ifindex, attach_type))? {
+            detach(pins, &name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Detaches programs left by another build, which pinned them under names unknown to this one.
+pub(crate) fn forget_others(pins: &Pins, programs: &Programs) -> Result<(), Error> {
+    let own = programs.ids()?;
+    for name in pins.links()? {
+        let path = pins.link(&name);
+        let what = || format!("inspect {}", path.display());
+        if link_info(&path).context(what)?.is_some_and(|info| !own.contains(&info.prog_id)) {
+            detach(pins, &name)?;
+        }
+    }
+    Ok(())
+}
+
+/// The index of an interface in the calling thread's network namespace.
+pub(crate) fn link_index(name: &str) -> Result<u32, Error> {
+    nix::net::if_::if_nametoindex(name).map_err(|_| Error::NoLink { name: name.to_owned() })
+}
+
+/// Name of an interface in the calling thread's network namespace, or else its index.
+pub(crate) fn link_name(ifindex: u32) -> String {
+    let name = nix::net::if_::if_indextoname(ifindex).ok().and_then(|name| name.into_string().ok());
+    name.unwrap_or_else(|| format!("interface {ifindex}"))
+}
+
+struct Target {
+    fd_or_ifindex: u32,
+    /// The target as `bpf_link_info` has it.
+    id: u64,
+    attach_type: u32,
+    flags: u32,
+}
+
+impl Target {
+    fn link(ifindex: u32, attach_type: u32) -> Self {
+        // A driver has room for one program, and its link shows no attach type.
+        let (shown, flags) = if attach_type == XDP { (0, NATIVE) } else { (attach_type, 0) };
+        Self { fd_or_ifindex: ifindex, id: u64::from(ifindex) | u64::from(shown) << 32, attach_type, flags }
+    }
+}
+
+fn attach(pins: &Pins, name: &str, program: BorrowedFd<'_>, target: &Target) -> Result<(), Error> {
+    if replace(pins, name, program, target)? {
+        return Ok(());
+    }
+    detach(pins, name)?;
+    if let Some(clsact) = pins.clsact.as_ref().filter(|_| matches!(target.attach_type, TCX_INGRESS | TCX_EGRESS)) {
+        return attach_filter(clsact, pins, name, program, target);
+    }
+    let link = sys::link_create(program, target.fd_or_ifindex, target.attach_type, target.flags);
+    let link = link.context(|| format!("attach {name}"))?;
+    sys::pin(link.as_fd(), &pins.link(name)).context(|| format!("pin link {name}"))
+}
+
+fn attach_filter(
+    clsact: &Clsact,
+    pins: &Pins,
+    name: &str,
+    program: BorrowedFd<'_>,
+    target: &Target,
+) -> Result<(), Error> {
+    /// Early, as tcx would be, but not the 1 that other software hard-codes.
+    const PRIORITY: usize = 20;
+    let (ifindex, what) = (target.fd_or_ifindex, || format!("attach {name} as a tc filter"));
+    match clsact.ensure_qdisc(ifindex) {
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
+            return Err(Error::IngressQdisc { name: link_name(ifindex) });
+        }
+        ensured => ensured.context(what)?,
+    }
+    let priority = PRIORITY + AT_L3_UPLINK.iter().position(|(prefix, ..)| name.starts_with(prefix)).unwrap_or(0);
+    let prog_id = sys::info::<sys::ProgInfo>(program).context(what)?.id;
+    let filter = Filter { ifindex, is_ingress: target.attach_type == TCX_INGRESS, priority: priority as u32, prog_id };
+    clsact.attach(filter, program).and_then(|()| filter.write(&pins.link(name))).context(what)
+}
+
+/// What a pin of a link or a filter says; `None` if there is no such pin.
+pub(crate) fn link_info(path: &Path) -> io::Result<Option<sys::LinkInfo>> {
+    let Some(Filter { ifindex, is_ingress, prog_id, .. }) = Filter::read(path) else {
+        return sys::open_pin(path)?.map(|link| sys::info(link.as_fd())).transpose();
+    };
+    let target = Target::link(ifindex, if is_ingress { TCX_INGRESS } else { TCX_EGRESS }).id;
+    Ok(Some(sys::LinkInfo { kind: LINK_CLSACT, prog_id, target, ..sys::LinkInfo::default() }))
+}
+
+/// Whether a pin's program is still attached to this target.
+fn is_attached(pins: &Pins, name: &str, target: &Target) -> Result<bool, Error> {
+    let (path, what) = (pins.link(name), || format!("inspect link {name}"));
+    Ok(match (link_info(&path).context(what)?, Filter::read(&path), &pins.clsact) {
+        // A netkit link shows the index of the pod's side, which is 0 once that is gone.
+        (Some(info), ..) if info.kind == LINK_NETKIT => info.target as u32 != 0,
+        (Some(info), None, _) => info.target == target.id,
+        (Some(info), Some(filter), Some(clsact)) => info.target == target.id && clsact.has(filter).context(what)?,
+        _ => false,
+    })
+}
+
+/// Replaces a pin's program; `false` if it is not attached to this target.
+fn replace(pins: &Pins, name: &str, program: BorrowedFd<'_>, target: &Target) -> Result<bool, Error> {
+    let (path, what) = (pins.link(name), || format!("replace the program of link {name}"));
+    if !is_attached(pins, name, target)? {
+        return Ok(false);
+    }
+    let replaced = match pins.clsact.as_ref().filter(|_| path.is_symlink()) {
+        Some(clsact) => attach_filter(clsact, pins, name, program, target),
+        None => sys::open_pin(&path)
+            .and_then(|link| sys::link_update(link.ok_or(io::ErrorKind::NotFound)?.as_fd(), program))
+            .context(what),
+    };
+    match replaced {
+        Err(Error::Sys { source, .. })
+            if matches!(source.raw_os_error(), Some(libc::ENOLINK | libc::ENODEV) | None) =>
+        {
+            Ok(false)
+        }
+        replaced => replaced.map(|()| true),
+    }
+}
+
+/// Detaches a program and removes its pin, if there is one. Removing the pin is not enough: the
+/// kernel closes a link some time after its last pin is gone, and runs the program until then.
+pub(crate) fn detach(pins: &Pins, name: &str) -> Result<(), Error> {
+    let path = pins.link(name);
+    let detached = match (Filter::read(&path), &pins.clsact) {
+        (Some(filter), Some(clsact)) => clsact.detach(filter),
+        (Some(filter), None) => Clsact::open().and_then(|clsact| clsact.detach(filter)),
+        (None, _) => sys::open_pin(&path).and_then(|link| link.map_or(Ok(()), |link| sys::link_detach(link.as_fd()))),
+    };
+    match detached.and_then(|()| fs::remove_file(&path)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(error).context(|| format!("detach {}", path.display()))
+        }
+        _ => Ok(()),
+    }
+}

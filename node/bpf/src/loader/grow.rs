@@ -1,0 +1,79 @@
+//! Growth of full maps.
+//!
+//! Only maps that the daemon alone writes can grow, because the copy must be complete.
+
+use std::os::fd::{AsFd as _, BorrowedFd};
+
+use aya::Pod;
+use skep_abi::{
+    BACKENDS, BLOCKS, Backend, IDENTITIES, IPCACHE, MAGLEV, MAPS, MaglevRow, MapSpec, NAMES, POLICY, SOURCES, SVC,
+};
+use skep_tables::Full;
+
+use crate::Error;
+use crate::error::Context as _;
+use crate::inspect::Inspector;
+use crate::kernel::mapped::MappedRows;
+use crate::kernel::sys;
+use crate::loader::pin::Pins;
+
+/// The size of the keys and values of an eBPF map that grows on demand. The limits for Services and
+/// NetworkPolicies keep the maps below it. A change that needs more fails, is logged and is
+/// retried; the kernel keeps its current tables.
+#[doc(alias = "limit")]
+const MAP_BYTES_MAX: u32 = 1 << 30;
+
+/// Creates a copy of the map with a larger size, and pins it in its place. Nobody may
+/// write to the old map meanwhile. Entries keep their index, so that programs may use old and new
+/// maps side by side. Returns the new size.
+///
+/// # Errors
+/// The map cannot grow, or the kernel has no memory. The old map stays.
+pub(crate) fn replace(pins: &Pins, inspector: &Inspector, full: Full) -> Result<u32, Error> {
+    let maps = &inspector.maps;
+    let Some(spec) = MAPS.iter().find(|spec| spec.name == full.map) else { return Err(full.into()) };
+    let Some(entries) = next_size(spec, &full) else { return Err(full.into()) };
+    let what = || format!("resize map {} from {} to {entries} entries", spec.name, full.capacity);
+    let map = sys::map_create(spec, entries).context(what)?;
+    let copy = map.try_clone().context(what)?;
+    match *spec {
+        SVC => maps.services.copy_to(copy)?,
+        SOURCES => maps.sources.copy_to(copy)?,
+        IPCACHE => maps.ipcache.copy_to(copy)?,
+        NAMES => maps.names.copy_to(copy)?,
+        IDENTITIES => maps.identities.copy_to(copy)?,
+        BLOCKS => maps.blocks.copy_to(copy)?,
+        POLICY => maps.policy.copy_to(copy)?,
+        BACKENDS => copy_rows::<Backend>(pins, spec, map.as_fd(), entries)?,
+        MAGLEV => copy_rows::<MaglevRow>(pins, spec, map.as_fd(), entries)?,
+        _ => return Err(full.into()),
+    }
+    pins.replace_map(spec, map.as_fd())?;
+    Ok(entries)
+}
+
+/// Leaves headroom, or the next change would reload all programs again. `None` at the limit.
+fn next_size(spec: &MapSpec, full: &Full) -> Option<u32> {
+    let most = MAP_BYTES_MAX / (spec.key_size + spec.value_size).max(1);
+    let entries = full.capacity.saturating_mul(2).max(full.needed.saturating_add(full.needed / 2)).min(most);
+    (entries > full.capacity && entries >= full.needed).then_some(entries)
+}
+
+pub(crate) fn copy_rows<T: Pod>(pins: &Pins, spec: &MapSpec, into: BorrowedFd<'_>, entries: u32) -> Result<(), Error> {
+    let rows = MappedRows::<T>::open(pins, spec, false)?.load(u32::MAX);
+    MappedRows::new(into, spec, entries, true)?.store(0, &rows);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn maps_double_up_to_the_limit() {
+        let most = MAP_BYTES_MAX / (SVC.key_size + SVC.value_size);
+        let next = |capacity, needed| next_size(&SVC, &Full { map: SVC.name, capacity, needed });
+        assert_eq!([next(100, 101), next(100, 1_000), next(100, most)], [Some(200), Some(1_500), Some(most)]);
+        assert_eq!([next(100, most + 1), next(most, most)], [None, None]);
+    }
+}

@@ -1,0 +1,137 @@
+//! Loads the embedded programs into the kernel.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read as _};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::path::Path;
+use std::sync::{LazyLock, Mutex, PoisonError};
+
+use aya::programs::{Program, ProgramError};
+use aya::{Ebpf, EbpfError, EbpfLoader};
+use flate2::bufread::DeflateDecoder;
+use skep_abi::{MAPS, MapKind};
+
+use crate::Error;
+use crate::error::Context as _;
+use crate::kernel::sys;
+use crate::loader::options::Sizes;
+use crate::loader::pin::Pins;
+
+/// `ebpf/objects/datapath`, as `build.rs` has compressed it.
+static OBJECT: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/datapath"));
+
+/// The loaded programs.
+#[derive(Debug)]
+pub(crate) struct Programs {
+    by_name: BTreeMap<String, OwnedFd>,
+}
+
+impl Programs {
+    /// Loads all programs. Pinned maps are adopted after a check, and missing ones are created and
+    /// pinned.
+    pub(crate) fn load(pins: &Pins, sizes: &Sizes) -> Result<Self, Error> {
+        for spec in &MAPS {
+            // The loader creates the map of socket storage, because that needs BTF.
+            if pins.open_map(spec)?.is_none() && spec.kind != MapKind::SkStorage {
+                let map = sys::map_create(spec, sizes.of(spec)).context(|| format!("create map {}", spec.name))?;
+                sys::pin(map.as_fd(), &pins.map(spec)).context(|| format!("pin map {}", spec.name))?;
+            }
+        }
+        let programs = Self::load_some(pins, |_| true)?;
+        // Checked again, because the objects may have been built with another version of
+        // `skep-abi`.
+        for spec in &MAPS {
+            pins.require_map(spec)?;
+        }
+        Ok(programs)
+    }
+
+    /// Loads some programs. All maps must be pinned, except that of socket storage.
+    pub(crate) fn load_some(pins: &Pins, is_wanted: fn(&str) -> bool) -> Result<Self, Error> {
+        let mut elf = Vec::new();
+        DeflateDecoder::new(OBJECT).read_to_end(&mut elf).context(|| "decompress the eBPF object".to_owned())?;
+        let mut object = open_object(&elf, pins).map_err(|source| Error::Object(Box::new(source)))?;
+        let queue = Mutex::new(object.programs_mut().filter(|(name, _)| is_wanted(name)).collect::<Vec<_>>());
+        let load = |(name, program): (&str, &mut Program)| match load_program(program) {
+            Ok(fd) => Ok((name.to_owned(), fd)),
+            Err(source) => Err(Error::Program { program: name.to_owned(), source: Box::new(source) }),
+        };
+        let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let work = || std::iter::from_fn(next).map(load).collect::<Result<Vec<_>, _>>();
+        // The verifier takes most of the time, and runs in parallel.
+        let (own, others) = std::thread::scope(|scope| {
+            let other = scope.spawn(work);
+            (work(), other.join().expect("loading does not panic"))
+        });
+        Ok(Self { by_name: own?.into_iter().chain(others?).collect() })
+    }
+
+    /// Pins the programs in a new directory.
+    pub(crate) fn pin(&self, dir: &Path) -> io::Result<()> {
+        std::fs::create_dir_all(dir)?;
+        self.by_name.iter().try_for_each(|(name, fd)| sys::pin(fd.as_fd(), &dir.join(name)))
+    }
+
+    /// Opens the programs that [`Programs::pin`] has pinned.
+    pub(crate) fn from_pins(dir: &Path) -> Result<Self, Error> {
+        let open = |entry: io::Result<std::fs::DirEntry>| {
+            let entry = entry?;
+            let fd = sys::open_pin(&entry.path())?.ok_or(io::ErrorKind::NotFound)?;
+            Ok((entry.file_name().to_string_lossy().into_owned(), fd))
+        };
+        let by_name = std::fs::read_dir(dir).and_then(|entries| entries.map(open).collect());
+        Ok(Self { by_name: by_name.context(|| format!("open the programs in {}", dir.display()))? })
+    }
+
+    /// Ids of the programs in the kernel.
+    pub(crate) fn ids(&self) -> Result<BTreeSet<u32>, Error> {
+        let id = |(name, fd): (&String, &OwnedFd)| {
+            let info: sys::ProgInfo = sys::info(fd.as_fd()).context(|| format!("inspect program {name}"))?;
+            Ok(info.id)
+        };
+        self.by_name.iter().map(id).collect()
+    }
+
+    /// A program by its name.
+    pub(crate) fn get(&self, name: &str) -> &OwnedFd {
+        self.by_name.get(name).expect("every program is loaded at the start")
+    }
+}
+
+/// Parses the object and binds it to the pinned maps.
+fn open_object(elf: &[u8], pins: &Pins) -> Result<Ebpf, EbpfError> {
+    /// Each new loader parses the kernel's BTF (aya 0.14), which takes longer than parsing our
+    /// object, which does not use it.
+    static LOADER: LazyLock<Mutex<EbpfLoader<'static>>> = LazyLock::new(|| {
+        let mut loader = EbpfLoader::new();
+        loader.btf(None);
+        Mutex::new(loader)
+    });
+    let mut loader = LOADER.lock().unwrap_or_else(PoisonError::into_inner);
+    for spec in &MAPS {
+        loader.map_pin_path(spec.name, pins.map(spec));
+    }
+    loader.load(elf)
+}
+
+fn load_program(program: &mut Program) -> Result<OwnedFd, ProgramError> {
+    match program {
+        Program::CgroupSockAddr(program) => program.load()?,
+        Program::CgroupSock(program) => program.load()?,
+        Program::SockOps(program) => program.load()?,
+        Program::SchedClassifier(program) => program.load()?,
+        Program::Xdp(program) => program.load()?,
+        _ => return Err(ProgramError::UnexpectedProgramType),
+    }
+    let fd = program.fd()?.as_fd().try_clone_to_owned();
+    fd.map_err(ProgramError::IOError)
+}
+
+/// Runs a maintenance program, and returns its result.
+pub(crate) fn run<T: aya::Pod>(programs: &Programs, name: &str, input: &T) -> Result<i32, Error> {
+    // SAFETY: plain old data has no padding.
+    let input = unsafe { std::slice::from_raw_parts(std::ptr::from_ref(input).cast(), size_of::<T>()) };
+    let mut packet = [&[0; skep_logic::ETH_LEN], input].concat();
+    let ran = sys::test_run(programs.get(name).as_fd(), &mut packet, &sys::RunContext::default(), 1);
+    Ok(ran.context(|| format!("run program {name}"))?.0)
+}

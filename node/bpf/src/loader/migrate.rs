@@ -1,0 +1,214 @@
+//! Migration from maps with another layout, left by an earlier version.
+//!
+//! The daemon writes new maps beside the old ones. The old programs keep using the old maps, in
+//! `former/`, until the daemon has written everything once. Then all programs are replaced. Ids,
+//! and entries that programs write, are copied.
+
+mod connections;
+
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::path::Path;
+use std::{fs, io};
+
+use skep_abi::{
+    ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CONNECTIONS, CONNTRACK, CT_COUNTS, CT_INDEX, DOMAINS, EGRESS, LOGS, MAPS,
+    METRICS, MapKind, MapSpec, NAMES, POLICY_HITS, POLICY_STATE, RECENT, RESOLVED, SOCK_ORIGIN, SVC_STATS, UDP_ORIGIN,
+};
+
+use self::connections::FormerTable;
+use crate::Error;
+use crate::error::Context as _;
+use crate::kernel::sys;
+use crate::loader::load::Programs;
+use crate::loader::options::Sizes;
+use crate::loader::pin::{Pins, difference, is_fixed};
+
+/// Maps that are kept, and the consequence if one cannot be.
+const KEPT: [(MapSpec, &str); 15] = [
+    (RECENT, "the flow history is lost"),
+    (NAMES, "services and pods get new ids"),
+    (POLICY_STATE, "open connections are evaluated again at the next change of policy"),
+    (DOMAINS, "answers briefly allow no address"),
+    (RESOLVED, "pods must resolve the domain names of their policies again"),
+    (CONNECTIONS, "least connections misses open connections for a while"),
+    (AFFINITY, "clients may get another backend"),
+    (SOCK_ORIGIN, "open sockets show the address of their backend"),
+    (UDP_ORIGIN, "open sockets may show the address of their backend"),
+    (ANNOUNCED, "ARP and NDP requests briefly go unanswered"),
+    (EGRESS, "pods briefly use their node's address instead of their egress IP"),
+    (METRICS, "counters start at 0"),
+    (SVC_STATS, "service stats start at 0"),
+    (POLICY_HITS, "policy hit counters start at 0"),
+    (LOGS, "debug lines are lost"),
+];
+
+/// The maps of the connection table, which are kept or replaced together.
+const TABLE: [MapSpec; 3] = [CONNTRACK, CT_INDEX, CT_COUNTS];
+
+/// Tables that the daemon fills from its view of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TableSet {
+    Services,
+    Policy,
+    Remotes,
+}
+
+/// New maps that no program uses yet.
+#[derive(Debug)]
+pub(crate) struct Migration {
+    /// Tables that are not complete yet.
+    awaited: Vec<TableSet>,
+    /// Old maps whose entries must be copied.
+    former: Vec<(MapSpec, OwnedFd)>,
+    /// The old connection table, unless the new programs share it.
+    connections: Option<FormerTable>,
+}
+
+impl Migration {
+    /// Moves maps of another layout to `former/`. `None` if there are none, and the pinned maps can
+    /// be adopted.
+    pub(crate) fn begin(pins: &Pins, sizes: &Sizes, awaited: &[TableSet]) -> Result<Option<Self>, Error> {
+        // An earlier daemon ended before its new maps were complete, so programs still use the old
+        // ones.
+        pins.restore_former()?;
+        rename_pins(pins)?;
+        let keeps_table = has_table(pins, sizes);
+        if pins.links()?.is_empty() || (keeps_table && !is_outdated(pins)?) {
+            return Ok(None);
+        }
+        pins.set_aside()?;
+        let connections = if keeps_table { None } else { Some(FormerTable::open(pins)?) };
+        let mut migration = Self { awaited: awaited.to_vec(), former: Vec::new(), connections };
+        for spec in MAPS.iter().filter(|spec| keeps_table || !TABLE.contains(spec)) {
+            let path = pins.former(spec);
+            let what = || format!("keep map {}", path.display());
+            let Some(map) = sys::open_pin(&path).context(what)? else { continue };
+            let info: sys::MapInfo = sys::info(map.as_fd()).context(what)?;
+            let kept = KEPT.iter().find(|(kept, _)| kept.name == spec.name);
+            if (kept.is_some() || TABLE.contains(spec)) && difference(&info, spec).is_none() {
+                // A pool tells by the number of links that the map is in use.
+                std::fs::hard_link(&path, pins.map(spec)).context(what)?;
+                continue;
+            }
+            if let Some((_, loss)) = kept {
+                if is_extended(&info, spec) {
+                    migration.former.push((*spec, map));
+                } else {
+                    tracing::warn!(map = spec.name, "cannot migrate map with another layout; it starts empty: {loss}");
+                }
+            }
+            // A map that has grown keeps its size.
+            if !is_fixed(spec) && !matches!(spec.kind, MapKind::SkStorage | MapKind::RingBuf) {
+                let map = sys::map_create(spec, sizes.of(spec).max(info.max_entries)).context(what)?;
+                sys::pin(map.as_fd(), &pins.map(spec)).context(what)?;
+            }
+        }
+        tracing::info!(
+            abi = ABI_VERSION,
+            "map layout changed; programs will be replaced once the new maps are populated"
+        );
+        Ok(Some(migration))
+    }
+
+    /// Marks a set of tables as complete. Returns whether all are.
+    pub(crate) fn fill(&mut self, tables: TableSet) -> bool {
+        self.awaited.retain(|awaited| *awaited != tables);
+        self.awaited.is_empty()
+    }
+
+    /// Carries over what programs have written, and lets `attach` replace the packet programs.
+    pub(crate) fn switch(
+        &self,
+        pins: &Pins,
+        programs: &Programs,
+        attach: impl FnOnce() -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        self.copy_former(pins)?;
+        match &self.connections {
+            Some(table) => table.hand_over(pins, programs, attach),
+            None => attach(),
+        }
+    }
+
+    /// Copies the entries of old maps that the new ones do not have.
+    pub(crate) fn copy_former(&self, pins: &Pins) -> Result<(), Error> {
+        for (spec, former) in &self.former {
+            let what = || format!("copy map {}", spec.name);
+            let info: sys::MapInfo = sys::info(former.as_fd()).context(what)?;
+            let (keys, values) = sys::dump(former.as_fd(), &info).context(what)?;
+            let map = pins.require_map(spec)?;
+            for (key, value) in keys.chunks(info.key_size as usize).zip(values.chunks(info.value_size as usize)) {
+                let mut value = value.to_vec();
+                value.resize(spec.value_size as usize, 0);
+                sys::add(map.as_fd(), key, &value).context(what)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Renames pins that earlier versions named differently.
+fn rename_pins(pins: &Pins) -> Result<(), Error> {
+    rename(&pins.map(&SVC_STATS).with_file_name("FIGURES"), &pins.map(&SVC_STATS))?;
+    for name in pins.links()? {
+        if let Some(ifindex) = name.strip_prefix("edge_") {
+            rename(&pins.link(&name), &pins.link(&format!("xdp_{ifindex}")))?;
+        }
+    }
+    Ok(())
+}
+
+fn rename(from: &Path, to: &Path) -> Result<(), Error> {
+    match fs::rename(from, to) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(error).context(|| format!("rename {}", from.display()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Whether the pinned connection table has this version's layout, and the wanted size.
+fn has_table(pins: &Pins, sizes: &Sizes) -> bool {
+    TABLE.iter().all(|spec| {
+        let info = pins.require_map(spec).ok().and_then(|map| sys::info::<sys::MapInfo>(map.as_fd()).ok());
+        info.is_some_and(|info| info.max_entries == sizes.of(spec))
+    })
+}
+
+/// Whether the programs use maps of another version: by the version in `CONFIG`, because a layout
+/// differs, or because a map is missing.
+fn is_outdated(pins: &Pins) -> Result<bool, Error> {
+    if held_version(pins)?.is_some_and(|held| held != ABI_VERSION) {
+        return Ok(true);
+    }
+    for spec in &MAPS {
+        let path = pins.map(spec);
+        let what = || format!("inspect {}", path.display());
+        let map = sys::open_pin(&path).context(what)?;
+        let info = map.map(|map| sys::info::<sys::MapInfo>(map.as_fd())).transpose().context(what)?;
+        if info.is_none_or(|info| difference(&info, spec).is_some()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The version in `CONFIG`, whose offset never changes; `None` if unset.
+fn held_version(pins: &Pins) -> Result<Option<u32>, Error> {
+    const AT: usize = std::mem::offset_of!(skep_abi::Config, abi);
+    let what = || "read the version of the tables".to_owned();
+    let Some(map) = sys::open_pin(&pins.map(&CONFIG)).context(what)? else { return Ok(None) };
+    let info: sys::MapInfo = sys::info(map.as_fd()).context(what)?;
+    let mut value = vec![0; info.value_size as usize];
+    sys::lookup(map.as_fd(), &0u32, &mut value).context(what)?;
+    let version = value.get(AT..).and_then(|rest| rest.first_chunk()).map(|bytes| u32::from_ne_bytes(*bytes));
+    Ok(version.filter(|version| *version != 0))
+}
+
+/// Whether programs write the map, and only the length of values differs. Values may only grow at
+/// the end, where 0 means the behaviour before.
+fn is_extended(info: &sys::MapInfo, spec: &MapSpec) -> bool {
+    spec.name != NAMES.name
+        && matches!(spec.kind, MapKind::Hash | MapKind::LruHash)
+        && (info.kind, info.key_size) == (spec.kind as u32, spec.key_size)
+}

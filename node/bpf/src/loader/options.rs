@@ -1,0 +1,235 @@
+//! Settings of a node's datapath.
+
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use skep_abi::{
+    AFFINITY, BACKENDS, CONNTRACK, CT_INDEX, CT_TICK_BITS, CtState, CtTimeouts, DOMAINS, IPCACHE, MAGLEV, MAPS,
+    MapKind, MapSpec, SVC, UDP_ORIGIN,
+};
+
+use crate::Xdp;
+use crate::loader::pin::is_fixed;
+
+/// Settings of a node's datapath.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// Directory for pins: [`crate::pin_dir`], or another directory in a bpffs.
+    pub pin_dir: PathBuf,
+    /// The node's directory in cgroup2. Its daemon and its pods are below it.
+    pub cgroup: PathBuf,
+    /// A cgroup2 directory with all pods, and without the host's other containers. Below it, only
+    /// sockets in the network namespaces of the host and of endpoints are translated.
+    pub pods_cgroup: PathBuf,
+    /// The tunnel device, in the calling thread's network namespace; `None` with native routing.
+    pub overlay: Option<String>,
+    /// Whether some nodes are reached without the tunnel, although there is one.
+    pub has_mixed_routing: bool,
+    /// Whether the tunnel's packets are dropped outside WireGuard.
+    pub requires_encryption: bool,
+    /// Whether pod traffic that leaves the cluster is masqueraded (SNAT).
+    pub masquerade: bool,
+    /// SNAT source ports for clients whose own port is not privileged.
+    pub nat_ports: RangeInclusive<u16>,
+    /// The node's addresses in its Node object, at most one of each family.
+    pub addresses: Vec<IpAddr>,
+    /// Whether another CNI manages the pod network. Only Services are then handled.
+    pub foreign_pods: bool,
+    /// XDP forwarding mode.
+    pub xdp: Xdp,
+    /// Node ports.
+    pub node_ports: RangeInclusive<u16>,
+    /// Sizes of new maps. Adopted maps keep theirs, and most of them grow when they are full.
+    pub sizes: Sizes,
+    /// Idle timeouts of tracked connections.
+    pub timeouts: Timeouts,
+    /// Whether to attach with clsact although the kernel has tcx.
+    pub prefers_clsact: bool,
+}
+
+/// Each timeout's name in netfilter, its states, and its default in seconds. `tcp-close-wait` is
+/// that of kube-proxy, because netfilter's minute breaks half-closed connections.
+const TIMEOUTS: [(&str, &[CtState], u64); 13] = [
+    ("tcp-syn-sent", &[CtState::SYN_SENT], 120),
+    ("tcp-syn-recv", &[CtState::SYN_RECV], 60),
+    ("tcp-established", &[CtState::ESTABLISHED, CtState::ONE_WAY], 432_000),
+    ("tcp-unacknowledged", &[CtState::UNACKNOWLEDGED], 300),
+    ("tcp-fin-wait", &[CtState::FIN_WAIT], 120),
+    ("tcp-close-wait", &[CtState::CLOSE_WAIT], 3_600),
+    ("tcp-last-ack", &[CtState::LAST_ACK], 30),
+    ("tcp-time-wait", &[CtState::TIME_WAIT], 120),
+    ("tcp-close", &[CtState::CLOSE], 10),
+    ("udp", &[CtState::UNREPLIED, CtState::REPLIED], 30),
+    ("udp-stream", &[CtState::STREAM], 120),
+    ("icmp", &[CtState::ICMP], 30),
+    ("generic", &[CtState::GENERIC], 600),
+];
+
+/// Idle timeouts of tracked connections, by state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timeouts(pub(crate) CtTimeouts);
+
+impl Timeouts {
+    /// Changes one timeout, such as `udp-stream`.
+    ///
+    /// # Errors
+    /// The name is unknown, or the timeout is not from a second to a year.
+    pub fn with(mut self, name: &str, timeout: Duration) -> Result<Self, String> {
+        let Some((_, states, _)) = TIMEOUTS.iter().find(|(known, ..)| *known == name) else {
+            return Err(format!(
+                "unknown state {name:?}: expected one of {}",
+                TIMEOUTS.map(|(name, ..)| name).join(", ")
+            ));
+        };
+        if !(Duration::from_secs(1)..=Duration::from_hours(8_760)).contains(&timeout) {
+            return Err(format!("invalid timeout for {name}: expected 1s to 8760h"));
+        }
+        for state in *states {
+            self.0[usize::from(state.0)] = timeout.as_nanos().div_ceil(1 << CT_TICK_BITS) as u32;
+        }
+        Ok(self)
+    }
+}
+
+impl Default for Timeouts {
+    fn default() -> Self {
+        let set = |all: Self, (name, _, seconds)| all.with(name, Duration::from_secs(seconds));
+        TIMEOUTS.into_iter().try_fold(Self(CtTimeouts::default()), set).expect("the defaults are valid")
+    }
+}
+
+/// Sizes of the maps that grow with the cluster, in entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sizes {
+    /// Services.
+    pub services: u32,
+    /// Backends of all services.
+    pub backends: u32,
+    /// Tracked connections. A table of another size is replaced, and keeps its connections.
+    pub connections: u32,
+    /// Prefixes of the cluster: each node's pods and addresses.
+    pub prefixes: u32,
+    /// Sizes that take precedence over the others.
+    pub by_name: MapSizes,
+}
+
+/// Sizes of single maps, such as `AFFINITY=100000,RECENT=65536`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MapSizes([u32; MAPS.len()]);
+
+impl Default for MapSizes {
+    fn default() -> Self {
+        Self([0; MAPS.len()])
+    }
+}
+
+impl FromStr for MapSizes {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut sizes = Self::default();
+        for pair in text.split(',') {
+            let (name, size) = pair.trim().split_once('=').ok_or("expected MAP=ENTRIES, such as AFFINITY=100000")?;
+            let Some(index) = MAPS.iter().position(|spec| spec.name == name && is_resizable(spec)) else {
+                let names: Vec<_> = MAPS.iter().filter(|spec| is_resizable(spec)).map(|spec| spec.name).collect();
+                return Err(format!("cannot set the size of {name:?}: expected one of {}", names.join(", ")));
+            };
+            let size = size.parse().ok().filter(|size| (1..=1 << 24).contains(size));
+            sizes.0[index] = size.ok_or_else(|| format!("invalid size of {name}: expected 1 to 16777216"))?;
+        }
+        Ok(sizes)
+    }
+}
+
+/// Programs know the lengths of most arrays. `CT_INDEX` follows the connection table, and `DOMAINS`
+/// the limit on policies.
+fn is_resizable(spec: &MapSpec) -> bool {
+    match spec.kind {
+        MapKind::Array | MapKind::PerCpuArray | MapKind::RingBuf => [BACKENDS, MAGLEV].contains(spec),
+        _ => !is_fixed(spec) && ![CT_INDEX, DOMAINS].contains(spec),
+    }
+}
+
+impl Options {
+    /// Defaults: no tunnel, no masquerading, node ports 30000 to 32767, default sizes.
+    pub fn new(pin_dir: impl Into<PathBuf>, cgroup: impl Into<PathBuf>) -> Self {
+        let cgroup = cgroup.into();
+        Self {
+            pin_dir: pin_dir.into(),
+            pods_cgroup: cgroup.clone(),
+            cgroup,
+            overlay: None,
+            has_mixed_routing: false,
+            requires_encryption: false,
+            masquerade: false,
+            nat_ports: 1_024..=u16::MAX,
+            addresses: Vec::new(),
+            foreign_pods: false,
+            xdp: Xdp::default(),
+            node_ports: 30_000..=32_767,
+            sizes: Sizes::default(),
+            timeouts: Timeouts::default(),
+            prefers_clsact: false,
+        }
+    }
+}
+
+impl Default for Sizes {
+    fn default() -> Self {
+        let connections = connections_for(nix::sys::sysinfo::sysinfo().map_or(0, |info| info.ram_total()));
+        Self {
+            services: SVC.entries,
+            backends: BACKENDS.entries,
+            connections,
+            prefixes: IPCACHE.entries,
+            by_name: MapSizes::default(),
+        }
+    }
+}
+
+impl Sizes {
+    /// Size for a new map.
+    pub(crate) fn of(&self, spec: &MapSpec) -> u32 {
+        if let Some((_, size)) = MAPS.iter().zip(self.by_name.0).find(|(map, size)| *map == spec && *size > 0) {
+            return size;
+        }
+        match spec.name {
+            name if name == SVC.name => self.services,
+            name if name == BACKENDS.name => self.backends,
+            name if name == CONNTRACK.name => self.connections,
+            name if name == CT_INDEX.name => self.connections.saturating_mul(2),
+            name if name == AFFINITY.name || name == UDP_ORIGIN.name => {
+                spec.entries * self.connections.div_ceil(CONNTRACK.entries)
+            }
+            name if name == IPCACHE.name => self.prefixes,
+            _ => spec.entries,
+        }
+    }
+}
+
+/// The default size of the connection table. Full, it takes about 450 bytes for each connection.
+fn connections_for(memory_bytes: u64) -> u32 {
+    match memory_bytes >> 30 {
+        0..2 => CONNTRACK.entries / 4,
+        2..48 => CONNTRACK.entries,
+        48..96 => CONNTRACK.entries * 2,
+        _ => CONNTRACK.entries * 4,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_by_name_are_checked_and_take_precedence() {
+        let sizes = Sizes { by_name: "SVC=7, MAGLEV=9".parse().unwrap(), ..Sizes::default() };
+        assert_eq!([SVC, MAGLEV, BACKENDS].map(|spec| sizes.of(&spec)), [7, 9, BACKENDS.entries]);
+        for bad in ["SVC", "SVC=0", "SVC=16777217", "OTHER=1", "CT_INDEX=1", "ATTEMPTS=1", "SOCK_ORIGIN=1"] {
+            assert!(bad.parse::<MapSizes>().is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! External interfaces, through which clients arrive and pod traffic leaves.
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use skep_abi::{Config, Ip, Link};
+
+use crate::loader::attach;
+use crate::loader::load::Programs;
+use crate::loader::pin::Pins;
+use crate::{Error, Xdp};
+
+/// An external interface.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LinkSpec {
+    /// The interface index.
+    pub ifindex: u32,
+    /// The addresses. If the kernel names no source address for a route, that in the Node object is
+    /// used, or else the first.
+    pub addresses: Vec<IpAddr>,
+    /// Next hop of its IPv6 default route.
+    pub gateway_v6: Option<Ipv6Addr>,
+    /// Whether the interface is one end of a veth pair.
+    pub is_veth: bool,
+    /// Whether it has no Services and no host firewall.
+    pub is_secondary: bool,
+    /// Whether it is a bridge whose ports are all veths.
+    pub has_containers: bool,
+}
+
+/// Attaches the programs of all interfaces. Continues after an error, and returns the first.
+pub(crate) fn attach(
+    pins: &Pins,
+    programs: &Programs,
+    links: &[LinkSpec],
+    xdp: Xdp,
+    tunnel: bool,
+) -> Result<(), Error> {
+    let l3_links = attach::l3_links()?;
+    let attach = |link: &LinkSpec| {
+        // XDP needs a link-layer header.
+        if l3_links.contains(&link.ifindex) {
+            return attach::attach_l3_uplink(pins, programs, link.ifindex);
+        }
+        attach::attach_uplink(pins, programs, link.ifindex)?;
+        // The XDP program leaves some packets to the tc programs, so these come first.
+        sync_driver(pins, programs, link, xdp, tunnel)
+    };
+    links.iter().map(|link| tolerate(link, attach(link))).fold(Ok(()), Result::and)
+}
+
+/// Turns an error at a secondary interface into a warning, because nobody has asked for that one.
+pub(crate) fn tolerate(link: &LinkSpec, outcome: Result<(), Error>) -> Result<(), Error> {
+    match outcome {
+        Err(error) if link.is_secondary => {
+            let (interface, error) = (attach::link_name(link.ifindex), &error as &dyn std::error::Error);
+            tracing::warn!(interface, error, "failed to set up interface; pod traffic is not masqueraded there");
+            Ok(())
+        }
+        outcome => outcome,
+    }
+}
+
+/// Attaches or detaches the XDP program, according to the mode.
+fn sync_driver(pins: &Pins, programs: &Programs, link: &LinkSpec, xdp: Xdp, tunnel: bool) -> Result<(), Error> {
+    let wanted = match xdp {
+        Xdp::Off => false,
+        Xdp::Auto => !link.is_veth && !tunnel,
+        Xdp::Native => true,
+    };
+    if !wanted || link.is_secondary {
+        return attach::detach_driver(pins, link.ifindex);
+    }
+    match attach::attach_driver(pins, programs, link.ifindex) {
+        Err(error) if xdp == Xdp::Auto => {
+            tracing::info!(ifindex = link.ifindex, %error, "driver does not support XDP; falling back to tc");
+            Ok(())
+        }
+        outcome => outcome,
+    }
+}
+
+/// The node's addresses on an interface: the one in the Node object if the interface has it, or
+/// else the interface's first. If the interface has none of the family, it is the one in the Node
+/// object.
+pub(crate) fn row(config: &Config, link: &LinkSpec) -> Link {
+    let name = |own: Ip, v4: bool| {
+        let mut there =
+            link.addresses.iter().filter(|address| address.is_ipv4() == v4).map(|&address| Ip::from(address));
+        let first = there.clone().next();
+        if there.any(|ip| ip == own) { own } else { first.unwrap_or(own) }
+    };
+    let gateway_v6 = link.gateway_v6.map_or(Ip::NONE, Ip::from);
+    Link {
+        v4: name(config.node_v4, true),
+        v6: name(config.node_v6, false),
+        gateway_v6,
+        is_secondary: link.is_secondary.into(),
+        has_containers: link.has_containers.into(),
+    }
+}

@@ -1,0 +1,6 @@
+//! Changes that need only the pinned maps, not a [`Datapath`](crate::Datapath).
+
+pub(crate) mod age;
+pub(crate) mod conntrack;
+pub(crate) mod domains;
+pub(crate) mod reconnect;

@@ -1,0 +1,52 @@
+//! Ends and deletes tracked connections (ADR 327).
+//!
+//! User space only changes a row's status. Programs add and remove connections, so a daemon that is
+//! killed leaves nothing half done.
+
+use std::collections::HashSet;
+use std::sync::atomic::Ordering::SeqCst;
+
+use skep_abi::{CONNTRACK, CT_ENDED, CtEntry, CtRow, CtState, CtStatus, PROTO_TCP};
+
+use crate::inspect::conntrack::{ConnectionRow, is_of};
+use crate::kernel::mapped::MappedRows;
+use crate::{Error, Inspector, RemovedBackend};
+
+impl Inspector {
+    /// Deletes connections, and returns how many still existed. It needs no daemon.
+    ///
+    /// # Errors
+    /// The table cannot be written.
+    pub fn delete_connections(&self, connections: &[ConnectionRow]) -> Result<usize, Error> {
+        self.change(connections.iter().map(|one| one.entry), |status| CtStatus { state: CtState::DELETED, ..status })
+    }
+
+    /// Ends TCP connections to removed backends, for clients whose sockets the hooks do not see.
+    /// Their next packet gets a RST. UDP flows get another backend without this. Returns how many
+    /// were ended.
+    ///
+    /// # Errors
+    /// The table cannot be read or written.
+    pub fn end_stale_flows(&self, gone: &HashSet<RemovedBackend>) -> Result<usize, Error> {
+        if gone.iter().all(|one| one.proto != PROTO_TCP) {
+            return Ok(0);
+        }
+        let mut stale = Vec::new();
+        self.visit_connections(|_, entry @ CtEntry { to, service, .. }, _| {
+            let backend = RemovedBackend { service: *service, addr: to.dst, port: to.dst_port, proto: to.proto };
+            stale.extend((to.proto == PROTO_TCP && gone.contains(&backend)).then_some(*entry));
+        })?;
+        self.change(stale.into_iter(), |status| CtStatus { flags: status.flags | CT_ENDED, ..status })
+    }
+
+    fn change(&self, entries: impl Iterator<Item = CtEntry>, change: fn(CtStatus) -> CtStatus) -> Result<usize, Error> {
+        let rows = MappedRows::<CtRow>::open(&self.pins, &CONNTRACK, true)?;
+        let is_changed = |entry: &CtEntry| {
+            let next = |bits| {
+                Some(CtStatus::from_bits(bits)).filter(|old| is_of(*old, entry)).map(|old| change(old).to_bits())
+            };
+            entry.row < rows.len() && rows.word(entry.row, 0).fetch_update(SeqCst, SeqCst, next).is_ok()
+        };
+        Ok(entries.filter(is_changed).count())
+    }
+}

@@ -1,0 +1,126 @@
+//! Moves connected UDP sockets to another backend, where no `pod_egress` translates their packets:
+//! on the host, and in pods of another CNI (ADR 298).
+//!
+//! The daemon duplicates the application's descriptor and connects it to its own peer. The hooks
+//! show the service as that peer, and choose a new backend only if the socket needs one. For any
+//! other socket, the call changes nothing.
+
+use std::collections::{HashMap, HashSet};
+use std::net::UdpSocket;
+use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
+use std::{fs, io};
+
+use skep_abi::{Be16, Ip, NODE_OWN, PARKING_PORT, PROTO_UDP, SCOPE_EXTERNAL, SvcKey, is_daemon_thread};
+
+use crate::error::Context as _;
+use crate::inspect::sockets::{UdpSocketId, connected_udp};
+use crate::kernel::probe;
+use crate::{Error, Inspector, RemovedBackend};
+
+impl Inspector {
+    /// The UDP sockets in the calling thread's network namespace that may need a backend: their
+    /// peer was removed, they are parked, or they connected before their service existed.
+    ///
+    /// # Errors
+    /// The kernel does not list its sockets, or a map cannot be read.
+    pub fn stale_udp_sockets(&self, gone: &HashSet<RemovedBackend>) -> Result<Vec<UdpSocketId>, Error> {
+        if self.maps.pod_netns.get(&probe::netns_cookie()?)?.is_some() {
+            return Ok(Vec::new());
+        }
+        let config = self.maps.config.get(&0)?.unwrap_or_default();
+        let removed = gone.iter().filter(|one| one.proto == PROTO_UDP).map(|one| (one.addr, one.port));
+        let parking = [config.node_v4, config.node_v6].map(|node| (node, PARKING_PORT));
+        let dead: HashSet<(Ip, Be16)> = removed.chain(parking).collect();
+        let mut stale = Vec::new();
+        for (socket, peer) in connected_udp().context(|| "list UDP sockets".to_owned())? {
+            if dead.contains(&peer) || self.is_udp_frontend(peer)? {
+                stale.push(socket);
+            }
+        }
+        Ok(stale)
+    }
+
+    fn is_udp_frontend(&self, (addr, port): (Ip, Be16)) -> Result<bool, Error> {
+        let service = |addr| self.maps.services.get(&SvcKey { addr, port, proto: PROTO_UDP, scope: SCOPE_EXTERNAL });
+        let is_node = self.maps.node_addresses.get(&addr)? == Some(NODE_OWN);
+        Ok(service(addr)?.is_some() || (is_node && service(addr.any())?.is_some()))
+    }
+}
+
+/// Reconnects sockets of any network namespace, and returns how many. Sockets that no visible
+/// process holds are skipped. A failure is logged, and does not affect other sockets.
+///
+/// # Errors
+/// Processes cannot be listed.
+pub fn reconnect_udp_sockets(sockets: &[UdpSocketId]) -> Result<usize, Error> {
+    let mut cookies: HashMap<u32, u64> = sockets.iter().map(|socket| (socket.inode, socket.cookie)).collect();
+    let mut reconnected = 0;
+    for pid in numbered_entries("/proc").context(|| "list processes".to_owned())? {
+        if cookies.is_empty() {
+            break;
+        }
+        // A call from this thread would apply external IPs to the daemon's socket.
+        if is_daemon(pid) {
+            continue;
+        }
+        // The process may have ended.
+        for fd in numbered_entries(&format!("/proc/{pid}/fd")).into_iter().flatten() {
+            let Some((inode, &cookie)) = socket_inode(pid, fd).and_then(|inode| Some((inode, cookies.get(&inode)?)))
+            else {
+                continue;
+            };
+            match reconnect(pid, fd, cookie) {
+                Ok(()) => reconnected += 1,
+                // Another process may still hold the socket.
+                Err(error) if is_closed(&error) => continue,
+                Err(error) => tracing::warn!(pid, fd, %error, "failed to reconnect a UDP socket; it keeps its peer"),
+            }
+            cookies.remove(&inode);
+        }
+    }
+    Ok(reconnected)
+}
+
+fn is_daemon(pid: i32) -> bool {
+    let name = fs::read(format!("/proc/{pid}/comm")).unwrap_or_default();
+    is_daemon_thread(std::array::from_fn(|at| name.trim_ascii_end().get(at).copied().unwrap_or(0)))
+}
+
+/// The names in a directory that are numbers.
+fn numbered_entries(dir: &str) -> io::Result<impl Iterator<Item = i32> + use<>> {
+    Ok(fs::read_dir(dir)?.map_while(Result::ok).filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
+}
+
+fn socket_inode(pid: i32, fd: RawFd) -> Option<u32> {
+    let target = fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok()?;
+    target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+}
+
+fn reconnect(pid: i32, fd: RawFd, cookie: u64) -> io::Result<()> {
+    let socket = UdpSocket::from(duplicate(pid, fd)?);
+    // The descriptor's number may have been reused.
+    if probe::socket_option(&socket, libc::SO_COOKIE)? != cookie {
+        return Err(io::Error::from_raw_os_error(libc::EBADF));
+    }
+    socket.connect(socket.peer_addr()?)
+}
+
+/// Whether the process has ended, or has closed or disconnected the socket.
+fn is_closed(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::ESRCH | libc::EBADF | libc::ENOTSOCK | libc::ENOTCONN))
+}
+
+/// Duplicates a descriptor of another process.
+fn duplicate(pid: i32, fd: RawFd) -> io::Result<OwnedFd> {
+    let owned = |result: libc::c_long| {
+        if result < 0 {
+            return Err(io::Error::last_os_error());
+        }
+        // SAFETY: both calls return a new descriptor, which nothing else owns.
+        Ok(unsafe { OwnedFd::from_raw_fd(result as RawFd) })
+    };
+    // SAFETY: the call takes no pointer.
+    let process = owned(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })?;
+    // SAFETY: as above.
+    owned(unsafe { libc::syscall(libc::SYS_pidfd_getfd, process.as_raw_fd(), fd, 0) })
+}
