@@ -9,6 +9,7 @@ pub(crate) mod entries;
 pub(crate) mod events;
 pub(crate) mod history;
 pub(crate) mod hook;
+mod neighbours;
 pub(crate) mod policy;
 pub(crate) mod sockets;
 pub(crate) mod stats;

@@ -5,6 +5,7 @@ pub(crate) mod clsact;
 pub(crate) mod mapped;
 pub(crate) mod netlink;
 pub(crate) mod probe;
+pub(crate) mod sock_diag;
 pub(crate) mod stack;
 pub(crate) mod sys;
 pub(crate) mod table;

@@ -3,35 +3,25 @@
 //! A filter is no object that can be pinned. In place of its link, the pin directory has a symbolic
 //! link whose text describes it.
 
-use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fs, io};
 
-use crate::kernel::netlink::{
-    ACK, DUMP, Messages, NLMSG_DONE, NLMSG_ERROR, attribute, error_of, find_attribute, message, open, receive, send,
+use rtnetlink::packet_core::NLM_F_CREATE;
+use rtnetlink::packet_route::RouteNetlinkMessage::{
+    DelTrafficFilter, GetTrafficFilter, NewQueueDiscipline, NewTrafficFilter,
 };
+use rtnetlink::packet_route::tc::{TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption};
 
-const NEW_QDISC: u16 = 36;
-const NEW_FILTER: u16 = 44;
-const DELETE_FILTER: u16 = 45;
-const GET_FILTER: u16 = 46;
-const CREATE: u16 = 0x400;
-/// `tcmsg`
-const HEADER_LEN: usize = 20;
-// `TCA_*` and `TCA_BPF_*`
-const KIND: u16 = 1;
-const OPTIONS: u16 = 2;
-const BPF_FD: u16 = 6;
-const BPF_FLAGS: u16 = 8;
-const BPF_ID: u16 = 11;
-const DIRECT_ACTION: u32 = 1;
+use super::netlink::Netlink;
+
 /// Tells Skep's filters from others with the same priority.
 const HANDLE: u32 = 0x736b;
 
-/// A netlink socket. It acts in the network namespace that it was opened in, from any thread.
+/// The filters of the network namespace that this was opened in.
 #[derive(Debug)]
-pub(crate) struct Clsact(Mutex<OwnedFd>);
+pub(crate) struct Clsact(Mutex<Netlink>);
 
 /// A filter of Skep.
 #[derive(Clone, Copy, Debug)]
@@ -59,36 +49,42 @@ impl Filter {
         std::os::unix::fs::symlink(format!("clsact:{ifindex}:{}:{priority}:{prog_id}", u8::from(is_ingress)), path)
     }
 
-    fn request(self) -> Vec<u8> {
-        let info = self.priority << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
-        [header(self.ifindex, HANDLE, parent(self.is_ingress), info), attribute(KIND, b"bpf\0")].concat()
+    fn request(self) -> TcMessage {
+        let mut request = message(self.ifindex, parent(self.is_ingress));
+        request.header.handle = HANDLE.into();
+        request.header.info = self.priority << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
+        request.attributes.push(TcAttribute::Kind("bpf".to_owned()));
+        request
     }
 }
 
 impl Clsact {
     pub(crate) fn open() -> io::Result<Self> {
-        open(libc::NETLINK_ROUTE).map(Mutex::new).map(Self)
+        Netlink::route().map(Mutex::new).map(Self)
     }
 
     /// Adds the qdisc, unless the interface has it. Fails with `EINVAL` if the interface has the
     /// older `ingress` qdisc, which would accept an egress filter and run it on incoming packets.
     pub(crate) fn ensure_qdisc(&self, ifindex: u32) -> io::Result<()> {
-        let request = [header(ifindex, 0xffff_0000, 0xffff_fff1, 0), attribute(KIND, b"clsact\0\0")].concat();
-        self.call(NEW_QDISC, CREATE | ACK, &request).map(drop)
+        let mut request = message(ifindex, TcHandle::CLSACT);
+        request.header.handle = TcHandle { minor: 0, ..TcHandle::CLSACT };
+        request.attributes.push(TcAttribute::Kind("clsact".to_owned()));
+        self.netlink().call(NewQueueDiscipline(request), NLM_F_CREATE).map(drop)
     }
 
     /// Adds a filter, or replaces its program atomically.
     pub(crate) fn attach(&self, filter: Filter, program: BorrowedFd<'_>) -> io::Result<()> {
-        let options =
-            [attribute(BPF_FD, &program.as_raw_fd().to_ne_bytes()), attribute(BPF_FLAGS, &DIRECT_ACTION.to_ne_bytes())];
-        self.call(NEW_FILTER, CREATE | ACK, &[filter.request(), attribute(OPTIONS, &options.concat())].concat())
-            .map(drop)
+        let program = TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned());
+        let options = [program, TcFilterBpfOption::Flags(TcBpfFlags::DirectAction)].map(TcOption::Bpf);
+        let mut request = filter.request();
+        request.attributes.push(TcAttribute::Options(options.into()));
+        self.netlink().call(NewTrafficFilter(request), NLM_F_CREATE).map(drop)
     }
 
     /// Removes a filter, if it still exists. The qdisc stays, because others may use it.
     pub(crate) fn detach(&self, filter: Filter) -> io::Result<()> {
-        match self.has(filter).and_then(|has| has.then(|| self.call(DELETE_FILTER, ACK, &filter.request())).transpose())
-        {
+        let delete = || self.netlink().call(DelTrafficFilter(filter.request()), 0);
+        match self.has(filter).and_then(|has| has.then(delete).transpose()) {
             Err(error) if !matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOENT)) => Err(error),
             _ => Ok(()),
         }
@@ -100,36 +96,34 @@ impl Clsact {
 
     /// Ids of the programs of an interface's filters, in execution order.
     pub(crate) fn programs(&self, ifindex: u32, is_ingress: bool) -> io::Result<Vec<u32>> {
-        self.call(GET_FILTER, DUMP, &header(ifindex, 0, parent(is_ingress), 0))
-    }
-
-    /// Sends a request, and returns the program ids in its replies.
-    fn call(&self, kind: u16, flags: u16, payload: &[u8]) -> io::Result<Vec<u32>> {
-        let netlink = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        send(&netlink, &message(kind, flags, payload))?;
-        let (mut ids, mut buffer) = (Vec::new(), vec![0; 65_536]);
-        loop {
-            let len = receive(&netlink, &mut buffer)?;
-            for (kind, payload) in Messages(&buffer[..len]) {
-                match kind {
-                    NLMSG_ERROR if error_of(payload).raw_os_error() != Some(0) => return Err(error_of(payload)),
-                    NLMSG_ERROR | NLMSG_DONE => return Ok(ids),
-                    _ => ids.extend(program_id(payload)),
-                }
+        let mut ids = Vec::new();
+        self.netlink().dump(GetTrafficFilter(message(ifindex, parent(is_ingress))), |reply| {
+            if let NewTrafficFilter(filter) = reply {
+                ids.extend(filter.attributes.iter().find_map(program_id));
             }
-        }
+        })?;
+        Ok(ids)
+    }
+
+    fn netlink(&self) -> MutexGuard<'_, Netlink> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn program_id(filter: &[u8]) -> Option<u32> {
-    let attributes = filter.get(HEADER_LEN..).filter(|all| find_attribute(all, KIND) == Some(b"bpf\0"))?;
-    Some(u32::from_ne_bytes(*[OPTIONS, BPF_ID].into_iter().try_fold(attributes, find_attribute)?.first_chunk()?))
+fn program_id(attribute: &TcAttribute) -> Option<u32> {
+    let TcAttribute::Options(options) = attribute else { return None };
+    options.iter().find_map(|option| match option {
+        TcOption::Bpf(TcFilterBpfOption::ProgId(id)) => Some(*id),
+        _ => None,
+    })
 }
 
-const fn parent(is_ingress: bool) -> u32 {
-    if is_ingress { 0xffff_fff2 } else { 0xffff_fff3 }
+const fn parent(is_ingress: bool) -> TcHandle {
+    TcHandle { minor: if is_ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS }, ..TcHandle::CLSACT }
 }
 
-fn header(ifindex: u32, handle: u32, parent: u32, info: u32) -> Vec<u8> {
-    [0, ifindex, handle, parent, info].map(u32::to_ne_bytes).concat()
+fn message(ifindex: u32, parent: TcHandle) -> TcMessage {
+    let mut message = TcMessage::with_index(ifindex.cast_signed());
+    message.header.parent = parent;
+    message
 }

@@ -2,27 +2,18 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use nix::sched::{CloneFlags, setns};
-use skep_abi::{Ip, Ip4, Mac, PROTO_TCP};
+use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState};
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+use skep_abi::{Ip, Ip4, Mac, PROTO_TCP, PROTO_UDP};
 
+use super::netlink::Netlink;
+use crate::Error;
 use crate::error::Context as _;
-use crate::kernel::netlink::{
-    DUMP, Messages, NLMSG_DONE, NLMSG_ERROR, attribute, error_of, find_attribute, message, open, receive, send,
-};
-use crate::kernel::probe;
-use crate::{Error, Inspector};
-
-const GET_ROUTE: u16 = 26;
-const NEW_ROUTE: u16 = 24;
-/// `rtmsg`
-const ROUTE_LEN: usize = 12;
-const GET_NEIGHBOUR: u16 = 30;
-const NEW_NEIGHBOUR: u16 = 28;
-/// `ndmsg`
-const NEIGHBOUR_LEN: usize = 12;
 
 /// A route that the stack would take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,71 +46,41 @@ pub(crate) fn route(
 }
 
 fn find_route(to: SocketAddr, proto: u8, from: Option<(SocketAddr, u32)>) -> io::Result<Result<Route, NoRoute>> {
-    const DESTINATION: u16 = 1;
-    const SOURCE: u16 = 2;
-    const IN_LINK: u16 = 3;
-    const OUT_LINK: u16 = 4;
-    const PREFERRED_SOURCE: u16 = 7;
-    const PROTOCOL: u16 = 27;
-    const SOURCE_PORT: u16 = 28;
-    const DESTINATION_PORT: u16 = 29;
-    const UNICAST: u8 = 1;
-    const LOCAL: u8 = 2;
-    let (family, bits) = if to.is_ipv4() { (libc::AF_INET, 32) } else { (libc::AF_INET6, 128) };
-    let mut request = vec![family as u8, bits, if from.is_some() { bits } else { 0 }];
-    request.resize(ROUTE_LEN, 0);
-    request.extend(attribute(DESTINATION, &octets(to.ip())));
+    let (family, bits) = if to.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
+    let mut request = RouteMessage::default();
+    (request.header.address_family, request.header.destination_prefix_length) = (family, bits);
+    request.attributes.push(RouteAttribute::Destination(to.ip().into()));
     // The kernel takes the ports of no other protocols.
-    if matches!(proto.into(), libc::IPPROTO_TCP | libc::IPPROTO_UDP) {
-        request.extend(attribute(PROTOCOL, &[proto]));
-        request.extend(attribute(DESTINATION_PORT, &to.port().to_be_bytes()));
-        request.extend(attribute(SOURCE_PORT, &from.map_or(0, |(source, _)| source.port()).to_be_bytes()));
+    if matches!(proto, PROTO_TCP | PROTO_UDP) {
+        let source = RouteAttribute::Sport(from.map_or(0, |(source, _)| source.port()));
+        request.attributes.extend([RouteAttribute::IpProto(proto), source, RouteAttribute::Dport(to.port())]);
     }
     if let Some((source, link)) = from {
-        request.extend(attribute(SOURCE, &octets(source.ip())));
-        request.extend(attribute(IN_LINK, &link.to_ne_bytes()));
+        request.header.source_prefix_length = bits;
+        request.attributes.extend([RouteAttribute::Source(source.ip().into()), RouteAttribute::Iif(link)]);
     }
-    let netlink = open(libc::NETLINK_ROUTE)?;
-    send(&netlink, &message(GET_ROUTE, 0, &request))?;
-    let mut buffer = vec![0; 65_536];
-    let len = receive(&netlink, &mut buffer)?;
-    match Messages(&buffer[..len]).next() {
-        Some((NEW_ROUTE, payload)) => {
-            let kind = payload.get(7).copied().unwrap_or_default();
-            let attributes = payload.get(ROUTE_LEN..).unwrap_or_default();
-            let link = find_attribute(attributes, OUT_LINK).and_then(|bytes| bytes.first_chunk());
-            let route = Route {
-                is_local: kind == LOCAL,
-                link: link.map_or(0, |bytes| u32::from_ne_bytes(*bytes)),
-                source: find_attribute(attributes, PREFERRED_SOURCE).and_then(address),
-            };
-            Ok(if matches!(kind, UNICAST | LOCAL) { Ok(route) } else { Err(NoRoute::Unreachable) })
-        }
-        Some((NLMSG_ERROR, payload)) => {
-            let error = error_of(payload);
-            match error.raw_os_error() {
-                Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES) => Ok(Err(NoRoute::Unreachable)),
-                Some(libc::EINVAL | libc::EXDEV) => Ok(Err(NoRoute::Martian)),
-                _ => Err(error),
-            }
-        }
-        _ => Err(io::ErrorKind::InvalidData.into()),
+    match Netlink::route()?.call(RouteNetlinkMessage::GetRoute(request), 0) {
+        Ok(Some(RouteNetlinkMessage::NewRoute(found))) => Ok(decode_route(found)),
+        Ok(_) => Err(io::ErrorKind::InvalidData.into()),
+        Err(error) => match error.raw_os_error() {
+            Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES) => Ok(Err(NoRoute::Unreachable)),
+            Some(libc::EINVAL | libc::EXDEV) => Ok(Err(NoRoute::Martian)),
+            _ => Err(error),
+        },
     }
 }
 
-fn octets(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(address) => address.octets().to_vec(),
-        IpAddr::V6(address) => address.octets().to_vec(),
+fn decode_route(message: RouteMessage) -> Result<Route, NoRoute> {
+    let mut route = Route { is_local: message.header.kind == RouteType::Local, link: 0, source: None };
+    for attribute in message.attributes {
+        match attribute {
+            RouteAttribute::Oif(link) => route.link = link,
+            RouteAttribute::PrefSource(RouteAddress::Inet(source)) => route.source = Some(source.into()),
+            RouteAttribute::PrefSource(RouteAddress::Inet6(source)) => route.source = Some(source.into()),
+            _ => {}
+        }
     }
-}
-
-fn address(bytes: &[u8]) -> Option<IpAddr> {
-    match bytes.len() {
-        4 => Some(Ipv4Addr::from(*bytes.first_chunk::<4>()?).into()),
-        16 => Some(Ipv6Addr::from(*bytes.first_chunk::<16>()?).into()),
-        _ => None,
-    }
+    if route.is_local || message.header.kind == RouteType::Unicast { Ok(route) } else { Err(NoRoute::Unreachable) }
 }
 
 /// A neighbour of the node.
@@ -135,63 +96,38 @@ pub struct NeighbourRow {
     pub state: &'static str,
 }
 
-impl Inspector {
-    /// The neighbours to which programs and stack send packets, sorted by address.
-    ///
-    /// # Errors
-    /// The calling thread is not in the node's network namespace, or the kernel returns an error.
-    pub fn neighbours(&self) -> Result<Vec<NeighbourRow>, Error> {
-        self.require_node_netns()?;
-        let mut rows = neighbours().context(|| "list neighbours".to_owned())?;
-        rows.sort_unstable_by_key(|row| row.address);
-        Ok(rows)
-    }
-
-    /// Fails unless the calling thread is in the node's network namespace.
-    pub(crate) fn require_node_netns(&self) -> Result<(), Error> {
-        let own = probe::netns_cookie()?;
-        let config = self.maps.config.get(&0)?.unwrap_or_default();
-        if config.netns_cookie == own { Ok(()) } else { Err(Error::OtherNetns) }
-    }
+pub(crate) fn neighbours() -> io::Result<Vec<NeighbourRow>> {
+    let mut rows = Vec::new();
+    Netlink::route()?.dump(RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()), |reply| {
+        if let RouteNetlinkMessage::NewNeighbour(message) = reply {
+            rows.extend(decode_neighbour(message));
+        }
+    })?;
+    Ok(rows)
 }
 
-fn neighbours() -> io::Result<Vec<NeighbourRow>> {
-    let netlink = open(libc::NETLINK_ROUTE)?;
-    send(&netlink, &message(GET_NEIGHBOUR, DUMP, &[0; NEIGHBOUR_LEN]))?;
-    let (mut rows, mut buffer) = (Vec::new(), vec![0; 65_536]);
-    loop {
-        let len = receive(&netlink, &mut buffer)?;
-        for (kind, payload) in Messages(&buffer[..len]) {
-            match kind {
-                NLMSG_DONE => return Ok(rows),
-                NLMSG_ERROR => return Err(error_of(payload)),
-                NEW_NEIGHBOUR => rows.extend(neighbour(payload)),
-                _ => {}
-            }
+/// `None` for addresses that need no neighbour, such as multicast.
+fn decode_neighbour(message: NeighbourMessage) -> Option<NeighbourRow> {
+    let state = match message.header.state {
+        NeighbourState::Incomplete => "INCOMPLETE",
+        NeighbourState::Reachable => "REACHABLE",
+        NeighbourState::Stale => "STALE",
+        NeighbourState::Delay => "DELAY",
+        NeighbourState::Probe => "PROBE",
+        NeighbourState::Failed => "FAILED",
+        NeighbourState::Permanent => "PERMANENT",
+        _ => return None,
+    };
+    let (mut address, mut mac) = (None, None);
+    for attribute in message.attributes {
+        match attribute {
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => address = Some(ip.into()),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => address = Some(ip.into()),
+            NeighbourAttribute::LinkLayerAddress(bytes) => mac = bytes.first_chunk().copied(),
+            _ => {}
         }
     }
-}
-
-/// A neighbour from a message; `None` for addresses that need none, such as multicast.
-fn neighbour(payload: &[u8]) -> Option<NeighbourRow> {
-    const DESTINATION: u16 = 1;
-    const MAC: u16 = 2;
-    const NO_ARP: u16 = 0x40;
-    const STATES: [(u16, &str); 7] = [
-        (0x01, "INCOMPLETE"),
-        (0x02, "REACHABLE"),
-        (0x04, "STALE"),
-        (0x08, "DELAY"),
-        (0x10, "PROBE"),
-        (0x20, "FAILED"),
-        (0x80, "PERMANENT"),
-    ];
-    let ifindex = u32::from_ne_bytes(*payload.get(4..)?.first_chunk()?);
-    let state = u16::from_ne_bytes(*payload.get(8..)?.first_chunk()?);
-    let attributes = payload.get(NEIGHBOUR_LEN..)?;
-    let state = STATES.iter().find(|(bit, _)| state & NO_ARP == 0 && state & bit != 0)?.1;
-    let mac = find_attribute(attributes, MAC).and_then(|bytes| bytes.first_chunk()).copied();
-    Some(NeighbourRow { address: address(find_attribute(attributes, DESTINATION)?)?, ifindex, mac, state })
+    Some(NeighbourRow { address: address?, ifindex: message.header.ifindex, mac, state })
 }
 
 /// Runs `f` in a network namespace, on a thread of its own; `None` if the namespace is gone.
@@ -235,6 +171,8 @@ fn bound(line: &str, wanted: &str) -> Option<(IpAddr, u16)> {
 
 #[cfg(test)]
 mod tests {
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
     use super::*;
 
     #[test]

@@ -1,0 +1,26 @@
+//! The node's neighbour table.
+
+use crate::error::Context as _;
+use crate::kernel::probe;
+use crate::kernel::stack::{NeighbourRow, neighbours};
+use crate::{Error, Inspector};
+
+impl Inspector {
+    /// The neighbours to which programs and stack send packets, sorted by address.
+    ///
+    /// # Errors
+    /// The calling thread is not in the node's network namespace, or the kernel returns an error.
+    pub fn neighbours(&self) -> Result<Vec<NeighbourRow>, Error> {
+        self.require_node_netns()?;
+        let mut rows = neighbours().context(|| "list neighbours".to_owned())?;
+        rows.sort_unstable_by_key(|row| row.address);
+        Ok(rows)
+    }
+
+    /// Fails unless the calling thread is in the node's network namespace.
+    pub(crate) fn require_node_netns(&self) -> Result<(), Error> {
+        let own = probe::netns_cookie()?;
+        let config = self.maps.config.get(&0)?.unwrap_or_default();
+        if config.netns_cookie == own { Ok(()) } else { Err(Error::OtherNetns) }
+    }
+}
