@@ -633,7 +633,8 @@ impl Node {
 fn usual_resolv_conf() -> PathBuf {
     const RESOLVED: &str = "/run/systemd/resolve/resolv.conf";
     let usual = Path::new("/etc/resolv.conf");
-    let is_stub = std::fs::read_to_string(usual).is_ok_and(|text| text.contains("nameserver 127.0.0.53"));
+    let conf = skep_resolvconf::ResolvConf::parse(&std::fs::read_to_string(usual).unwrap_or_default());
+    let is_stub = conf.servers.iter().any(|server| server == "127.0.0.53");
     if is_stub && Path::new(RESOLVED).exists() { RESOLVED.into() } else { usual.to_owned() }
 }
 

@@ -27,6 +27,7 @@ mod rewrite;
 mod table;
 #[cfg(test)]
 mod tests;
+mod trace;
 
 pub use certificate::{certified_key, trust_anchors};
 pub use closed::PART_ENTRIES_MAX;
@@ -41,3 +42,4 @@ pub use part::{
 };
 pub use path::{canonical, is_resolved, normalize};
 pub use table::{MATCH_STEPS_MAX, Open, Table, Unrouted};
+pub use trace::{Trace, TraceRequest, TracedBackend};

@@ -162,7 +162,7 @@ impl Server {
                 return;
             }
         };
-        let mut upstreams = name_servers(&text);
+        let mut upstreams = skep_resolvconf::ResolvConf::parse(&text).addresses();
         // Otherwise queries would loop.
         upstreams.retain(|server| !self.options.addresses.contains(server));
         if upstreams != self.upstreams {
@@ -171,23 +171,5 @@ impl Server {
             self.resolver.set_upstreams(&servers);
             self.upstreams = upstreams;
         }
-    }
-}
-
-/// The addresses in a `resolv.conf`.
-fn name_servers(text: &str) -> Vec<IpAddr> {
-    let lines = text.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
-    lines.filter_map(|rest| rest.split_whitespace().next()?.parse().ok()).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn nameservers_are_listed_line_by_line() {
-        let text = "# nameserver 192.0.2.9\nnameserver 192.0.2.1\nnameserver fe80::1%eth0\n\tnameserver  2001:db8::1 # x\nsearch a";
-        let found: Vec<String> = name_servers(text).iter().map(ToString::to_string).collect();
-        assert_eq!(found, ["192.0.2.1", "2001:db8::1"]);
     }
 }

@@ -29,6 +29,7 @@ use crate::addresses::{self, Addresses};
 use crate::endpoints::{Backends, Endpoints, SERVICE_ENDPOINTS_MAX, Update, object_name};
 use crate::metrics::Metrics;
 use crate::routes::{Routes, Skipped};
+use crate::tracer::{Question, Tracer};
 
 /// The interval for reading the proxy's counters, and for retrying what has failed.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -100,7 +101,13 @@ impl<'a> Feeder<'a> {
         }
     }
 
-    pub(crate) async fn run(mut self, mut role: watch::Receiver<Role>, replica: &Replica) -> Infallible {
+    pub(crate) async fn run(
+        mut self,
+        mut role: watch::Receiver<Role>,
+        replica: &Replica,
+        tracer: &Tracer,
+    ) -> Infallible {
+        let mut questions = tracer.subscribe();
         let secrets = Api::<Secret>::namespaced(self.client.clone(), NAMESPACE);
         let mut events = pin!(watcher(secrets, Config::default().page_size(100)).default_backoff());
         let reader = replica.reader(&[Kind::Node, Kind::Service, Kind::Slice]);
@@ -122,6 +129,7 @@ impl<'a> Feeder<'a> {
                 }
                 Some(first) = items.next() => (mark, has_endpoints) = (self.observe_update(first, &mut items).await, true),
                 Ok(()) = role.changed() => reported = role.borrow().report.clone(),
+                Some(question) = questions.recv() => failure = self.answer(question).await.err(),
                 _ = tick.tick() => (is_tick, has_failed) = (true, false),
                 Some(error) = async { Some(self.running.as_mut()?.process.exited().await) } => failure = Some(error),
                 () = tokio::task::yield_now(), if has_work => {}
@@ -154,6 +162,19 @@ impl<'a> Feeder<'a> {
                 }
             }
         }
+    }
+
+    async fn answer(&mut self, (request, sender): Question) -> io::Result<()> {
+        let Some(running) = &mut self.running else { return Ok(()) };
+        let mut trace = running.process.trace(request).await?;
+        if let Some(trace) = &mut trace {
+            trace.decisions.extend(self.routes.refusal(&trace.object).map(|skipped| skipped.message));
+            let labels = self.routes.labels(&trace.object);
+            trace.object =
+                labels.map(|[kind, namespace, name]| format!("{kind} {namespace}/{name}")).unwrap_or_default();
+        }
+        let _canceled = sender.send(trace);
+        Ok(())
     }
 
     /// Reads one update of the network stream, and returns its end.

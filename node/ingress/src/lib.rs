@@ -21,6 +21,7 @@ mod endpoints;
 mod feeder;
 mod metrics;
 mod routes;
+mod tracer;
 
 use std::time::Duration;
 
@@ -36,6 +37,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::feeder::Feeder;
 
+pub use self::tracer::Tracer;
 pub use skep_proxy::{Options, is_server as is_proxy, server_main as proxy_main, stop as stop_proxy};
 
 /// A proxy that is just starting cannot be stopped yet.
@@ -52,7 +54,7 @@ struct Role {
 /// Runs until `stop`, which leaves the proxy running. `name` is that of the node. `node` has the
 /// events of its Node, and `replica` all Nodes, Services and EndpointSlices.
 pub async fn run(
-    (name, options): (String, Options),
+    (name, options, tracer): (String, Options, Tracer),
     client: Client,
     recorder: Recorder,
     (mut node, replica): (Events<Node>, Replica),
@@ -74,7 +76,8 @@ pub async fn run(
             let act = async {
                 if is_chosen == Some(true) {
                     tracing::info!("this node serves Gateways and Ingresses");
-                    return Box::pin(Feeder::new(&name, &options, &client, &recorder).run(own, &replica)).await;
+                    return Box::pin(Feeder::new(&name, &options, &client, &recorder).run(own, &replica, &tracer))
+                        .await;
                 }
                 for delay in STOP_DELAYS {
                     tokio::time::sleep(delay).await;

@@ -9,7 +9,7 @@ mod sandbox;
 mod security;
 
 pub(crate) use container::{ContainerInput, container_config, message_path};
-pub(crate) use dns::{HostDns, hosts_file, pod_dns};
+pub(crate) use dns::{hosts_file, pod_dns};
 pub(crate) use memory::MemoryPolicy;
 pub(crate) use names::{ANNOTATION, LABEL, hostname};
 pub(crate) use resources::{

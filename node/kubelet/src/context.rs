@@ -1,12 +1,13 @@
 use std::sync::{Arc, Mutex};
 
 use skep_cri::Cgroups;
+use skep_resolvconf::ResolvConf;
 use tokio::sync::watch;
 
 use crate::Options;
 use crate::allocation::Allocations;
 use crate::cache::Cache;
-use crate::config::{Host, HostDns};
+use crate::config::Host;
 use crate::csi::Drivers;
 use crate::devices::Devices;
 use crate::env::{NodeInfo, Services};
@@ -30,7 +31,7 @@ pub(crate) struct Context {
     pub(crate) recorder: Recorder,
     pub(crate) cgroups: Cgroups,
     pub(crate) host: Host,
-    pub(crate) host_dns: HostDns,
+    pub(crate) host_dns: ResolvConf,
     pub(crate) node: NodeInfo,
     /// The uid of the Node object. Empty until it is registered.
     pub(crate) node_uid: watch::Receiver<String>,

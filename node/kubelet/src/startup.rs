@@ -6,6 +6,7 @@ use anyhow::{Context as _, ensure};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use skep_cri::{Cgroups, v1};
 use skep_informer::{Feed, Informer};
+use skep_resolvconf::ResolvConf;
 use skep_supervisor::supervise;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
@@ -14,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::allocation::Allocations;
 use crate::cache::Cache;
-use crate::config::{HostDns, MemoryPolicy, all_pods_resources};
+use crate::config::{MemoryPolicy, all_pods_resources};
 use crate::context::{Context, SharedContext};
 use crate::csi::Drivers;
 use crate::devices::{self, Devices};
@@ -229,7 +230,7 @@ fn context(
         services: Services::new(Informer::new()),
         cgroups,
         host: machine.host(memory),
-        host_dns: HostDns::parse(&resolv),
+        host_dns: ResolvConf::parse(&resolv),
         drivers: Drivers::default(),
         sockets: Sockets::open(&options.root_dir).context("open the kubelet's directory")?,
         devices: Devices::open(&options).context("read device allocations")?,

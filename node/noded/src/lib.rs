@@ -157,7 +157,8 @@ async fn serve(
         dir: proxy_dir(&options.state_dir),
         traces: options.traces.clone(),
     };
-    let proxy = (options.name.clone(), proxy);
+    let tracer = skep_ingress::Tracer::default();
+    let proxy = (options.name.clone(), proxy, tracer.clone());
     let (api, slices, own_node) =
         (client.clone(), replica.clone(), Feed::named(&client, &mut watches.node, &options.name));
     tasks.spawn("ingress", move |stop| {
@@ -169,6 +170,9 @@ async fn serve(
     kubelet.eviction.kept_images.clone_from(&node.kept_images);
     kubelet.shutdown = skep_kubelet::Shutdown { begin: shutdown, stages: options.shutdown_stages.clone() };
     kubelet.routes = node.inspect.clone().map(skep_observe::routes).unwrap_or_default();
+    if let Some(inspect) = &node.inspect {
+        inspect.set_lookups(lookups(&kubelet, tracer));
+    }
     kubelet.network = Some(stream.clone());
     let own = skep_kubelet::Watches::share(&client, &options.name, replica.clone(), &mut watches.node);
     let api = client.clone();
@@ -211,6 +215,15 @@ async fn serve_local_volumes(options: Options, stop: CancellationToken) {
     if let Err(error) = skep_localvolume::serve(driver, stop).await {
         tracing::error!(error = format!("{:#}", anyhow::Error::from(error)), "local volume driver failed");
     }
+}
+
+fn lookups(kubelet: &skep_kubelet::Options, tracer: skep_ingress::Tracer) -> skep_observe::Lookups {
+    let dns = skep_resolvconf::NodeDns {
+        cluster_dns: kubelet.cluster_dns.clone(),
+        cluster_domain: kubelet.cluster_domain.clone(),
+        host: skep_resolvconf::ResolvConf::parse(&std::fs::read_to_string(&kubelet.resolv_conf).unwrap_or_default()),
+    };
+    skep_observe::Lookups { dns, route: Box::new(move |request| Box::pin(tracer.clone().trace(request))) }
 }
 
 fn kubelet_options(options: &Options, cri_socket: PathBuf) -> skep_kubelet::Options {

@@ -17,6 +17,7 @@ mod encryption;
 mod explain;
 mod export;
 mod flows;
+mod lookup;
 mod nouns;
 pub mod read;
 mod service;
@@ -34,6 +35,7 @@ pub mod v1 {
 pub use client::{ClientError, connect};
 pub use explain::{ExplainError, FindPod, explain, full_name, port_name};
 pub use export::FlowExport;
+pub use lookup::{Lookups, Resolution, TraceRoute};
 pub use nouns::{Query, delete_connections, get};
 pub use service::{Bgp, InspectService};
 pub use skep_bpf::{CapturedPacket, Inspector, SNAP_LEN_MAX, Surroundings, pin_dir};

@@ -16,6 +16,7 @@ use tonic::{Request, Response, Status};
 
 use crate::explain::{ExplainError, explain};
 use crate::flows::{FlowWatchers, Sources};
+use crate::lookup::{Lookups, SharedLookups};
 use crate::nouns::{self, Query, json};
 use crate::timing::Timing;
 use crate::v1::inspect_server::Inspect;
@@ -43,6 +44,7 @@ pub struct InspectService {
     policy: Arc<Timing>,
     verifiers: Vec<Weak<dyn Verify>>,
     started: Instant,
+    lookups: SharedLookups,
     watchers: FlowWatchers,
     bgp: Option<Arc<dyn Bgp>>,
     wireguard: Option<Arc<WireGuard>>,
@@ -80,11 +82,17 @@ impl InspectService {
             policy,
             verifiers,
             started,
+            lookups: SharedLookups::default(),
             watchers,
             bgp: None,
             wireguard: None,
             observing: Arc::default(),
         }
+    }
+
+    /// Also resolves names and HTTP routes, in all clones.
+    pub fn set_lookups(&self, lookups: Lookups) {
+        self.lookups.set(lookups);
     }
 
     /// Also shows the sessions of a speaker.
@@ -248,6 +256,9 @@ impl InspectService {
             "service" => return Ok(json(&self.read_counted(read::services).await?).unwrap_or_default()),
             "service-stats" => return Ok(json(&self.read_counted(read::service_stats).await?).unwrap_or_default()),
             "route" => return Ok(json(&self.routes().await?).unwrap_or_default()),
+            "resolver" | "resolve" | "http-route" => {
+                return self.lookups.get(noun, &query, self.network.as_ref().and_then(Weak::upgrade)).await;
+            }
             "bgp" => {
                 return Ok(
                     json(&self.bgp.iter().flat_map(|bgp| bgp.sessions()).collect::<Vec<_>>()).unwrap_or_default()

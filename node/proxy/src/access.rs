@@ -1,17 +1,18 @@
 //! Applies the policy of an Ingress or a route: redirects, source ranges, limits and
 //! authentication.
 
+use std::net::IpAddr;
 use std::time::Instant;
 
 use http::StatusCode;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
-use skep_httproute::Socket;
+use skep_httproute::{Matched, Socket};
 use skep_ingress_annotations::{HttpsRedirect, Policy, Variables};
 
 use crate::exchange::Exchange;
 use crate::forward::{Local, Routed};
-use crate::state::Crowded;
+use crate::state::{Crowded, Proxy, State};
 use crate::{basic_auth, external_auth};
 
 /// The checks that need no I/O. Returns whether the client's address is allowed, which with
@@ -20,27 +21,13 @@ pub(crate) fn admit(routed: &Routed<'_>, headers: &HeaderMap, exchange: &mut Exc
     let (route, client) = (&routed.matched.compiled().state.route, exchange.client);
     let mut is_allowed = false;
     if let Some(policy) = routed.matched.policy() {
-        if needs_https(routed, policy, &exchange.connection.port.socket) {
-            let Variables { host, target, .. } = routed.original;
-            return Err(Local::redirect(308, Some(format!("https://{host}{target}"))));
-        }
-        let is_in = |ranges: &[ipnet::IpNet]| ranges.iter().any(|range| range.contains(&client));
-        is_allowed = is_in(&policy.allowed);
-        let has_other_way = policy.satisfy_any && (policy.basic_auth.is_some() || policy.external_auth.is_some());
-        if is_in(&policy.denied) || !(is_allowed || policy.allowed.is_empty() || has_other_way) {
-            return Err(StatusCode::FORBIDDEN.into());
-        }
+        require_https(routed.proxy, &exchange.connection.port.socket, &routed.matched, &routed.original)?;
+        is_allowed = check_source(policy, client)?;
         exchange.limited = route.limiter.take(&policy.limits, client, Instant::now).map_err(|_| {
             skep_https::count_refusal("ingress requests", "client");
             retry_later(StatusCode::from_u16(policy.limits.status).unwrap_or(StatusCode::TOO_MANY_REQUESTS), None)
         })?;
-        if let Some((status, location)) = &policy.redirect {
-            return Err(Local::redirect(*status, routed.original.expand(location, headers)));
-        }
-        if let Some(root) = policy.app_root.as_ref().filter(|_| routed.original.path == "/") {
-            let Variables { scheme, authority, .. } = routed.original;
-            return Err(Local::redirect(302, Some(format!("{scheme}://{authority}{root}"))));
-        }
+        redirect(policy, &routed.original, headers)?;
     }
     exchange.admission = Some(routed.proxy.admit(client, route).map_err(|crowded| match crowded {
         Crowded::Source(refusal) => retry_later(StatusCode::TOO_MANY_REQUESTS, Some(format!("{refusal}\n"))),
@@ -84,17 +71,47 @@ async fn check(routed: &Routed<'_>, policy: &Policy, head: &Parts) -> Result<Opt
     }
 }
 
-fn needs_https(routed: &Routed<'_>, policy: &Policy, socket: &Socket) -> bool {
-    match policy.https_redirect {
-        HttpsRedirect::Never => false,
-        _ if routed.original.scheme == "https" => false,
-        HttpsRedirect::Always => true,
-        HttpsRedirect::WithCertificate => {
-            let (https, part) =
-                (Socket { gateway: socket.gateway.clone(), port: 443 }, &routed.matched.compiled().part);
-            routed.proxy.tables.read().has_certificate(&https, routed.original.host, part.namespace())
+/// Redirects to HTTPS if the policy asks for that.
+pub(crate) fn require_https(
+    proxy: &Proxy,
+    socket: &Socket,
+    matched: &Matched<State>,
+    original: &Variables<'_>,
+) -> Result<(), Local> {
+    let Variables { scheme, host, target, .. } = *original;
+    let is_needed = match matched.policy().map(|policy| &policy.https_redirect) {
+        None | Some(HttpsRedirect::Never) => false,
+        _ if scheme == "https" => false,
+        Some(HttpsRedirect::Always) => true,
+        Some(HttpsRedirect::WithCertificate) => {
+            let https = Socket { gateway: socket.gateway.clone(), port: 443 };
+            proxy.tables.read().has_certificate(&https, host, matched.compiled().part.namespace())
         }
+    };
+    if is_needed { Err(Local::redirect(308, Some(format!("https://{host}{target}")))) } else { Ok(()) }
+}
+
+/// Returns whether the client is in an allowed range.
+pub(crate) fn check_source(policy: &Policy, client: IpAddr) -> Result<bool, Local> {
+    let is_in = |ranges: &[ipnet::IpNet]| ranges.iter().any(|range| range.contains(&client));
+    let is_allowed = is_in(&policy.allowed);
+    let has_other_way = policy.satisfy_any && (policy.basic_auth.is_some() || policy.external_auth.is_some());
+    if is_in(&policy.denied) || !(is_allowed || policy.allowed.is_empty() || has_other_way) {
+        return Err(StatusCode::FORBIDDEN.into());
     }
+    Ok(is_allowed)
+}
+
+/// Applies the policy's own redirects.
+pub(crate) fn redirect(policy: &Policy, original: &Variables<'_>, headers: &HeaderMap) -> Result<(), Local> {
+    if let Some((status, location)) = &policy.redirect {
+        return Err(Local::redirect(*status, original.expand(location, headers)));
+    }
+    if let Some(root) = policy.app_root.as_ref().filter(|_| original.path == "/") {
+        let Variables { scheme, authority, .. } = original;
+        return Err(Local::redirect(302, Some(format!("{scheme}://{authority}{root}"))));
+    }
+    Ok(())
 }
 
 pub(crate) fn retry_later(status: StatusCode, text: Option<String>) -> Local {

@@ -68,6 +68,10 @@ impl Group {
         self.all.is_empty()
     }
 
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.all.iter().map(|(_, address)| *address)
+    }
+
     /// The position of the endpoint with an affinity cookie.
     pub(crate) fn position(&self, cookie: u64) -> Option<usize> {
         self.all.binary_search_by_key(&cookie, |(cookie, _)| *cookie).ok()

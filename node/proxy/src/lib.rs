@@ -46,6 +46,7 @@ mod spool;
 mod state;
 mod tables;
 mod tls;
+mod trace;
 mod upload;
 mod upstream;
 mod watched;

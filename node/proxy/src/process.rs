@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use skep_httproute::Report;
+use skep_httproute::{Report, Trace, TraceRequest};
 use tokio::io::{AsyncWriteExt as _, BufWriter};
 use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio_util::codec::{FramedRead, LinesCodec};
@@ -108,6 +108,15 @@ impl Process {
     /// The proxy has exited, or hangs.
     pub async fn stats(&mut self) -> io::Result<Stats> {
         self.call(&Message::Stats).await
+    }
+
+    /// Asks how a request would be handled. The answer's `object` is the name of the part. `None`
+    /// if the proxy does not listen on the port.
+    ///
+    /// # Errors
+    /// The proxy has exited, or hangs.
+    pub async fn trace(&mut self, request: TraceRequest) -> io::Result<Option<Trace>> {
+        self.call(&Message::Trace(request)).await
     }
 
     /// Waits until the proxy exits, and describes that. Cancel safe.

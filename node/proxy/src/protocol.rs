@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use skep_httproute::{Part, Report};
+use skep_httproute::{Part, Report, TraceRequest};
 
 /// The upper bounds of the buckets in [`RouteStats`].
 pub const DURATION_BOUNDS_MS: [u64; 12] = [1, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000];
@@ -92,6 +92,8 @@ pub(crate) enum Message {
     Sync(Report),
     /// Gets [`Stats`].
     Stats,
+    /// Gets an optional [`Trace`](skep_httproute::Trace).
+    Trace(TraceRequest),
 }
 
 /// All earlier changes are in effect.

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use serde::Serialize;
-use skep_httproute::{Compiled, Part, Report};
+use skep_httproute::{Compiled, Part, Report, Trace, TraceRequest};
 use skep_telemetry::Registry;
 use tokio::net::UnixListener;
 use tokio_util::sync::CancellationToken;
@@ -17,7 +17,7 @@ use crate::process::{LOG_FILTER, NAME};
 use crate::protocol::{Input, Message, Options, REFUSALS, SetAside, Stats, Synced};
 use crate::sockets::Sockets;
 use crate::state::{Count, Proxy, Route, State, lock};
-use crate::{confine, tls};
+use crate::{confine, tls, trace};
 
 /// How long a replaced ingress proxy serves its remaining connections, such as WebSockets. Then it
 /// exits.
@@ -131,6 +131,7 @@ impl Server {
                 }
                 Message::Sync(former) => respond(&self.sync(&former)),
                 Message::Stats => respond(&self.stats()),
+                Message::Trace(request) => respond(&self.trace(&request)),
             }
         }
         if self.predecessors.is_some() {
@@ -171,6 +172,13 @@ impl Server {
         let is_complete = sockets.ensure(inherited, former);
         predecessors.drain();
         Synced { report: sockets.report(), is_complete }
+    }
+
+    fn trace(&self, request: &TraceRequest) -> Option<Trace> {
+        let report = lock(&self.sockets).report();
+        let (name, _) = report.iter().find(|(_, addresses)| addresses.iter().any(|it| it.port() == request.port))?;
+        let socket = self.proxy.tables.read().sockets().into_iter().find(|socket| socket.to_string() == *name)?;
+        skep_supervisor::catch(|| trace::trace(self.proxy, &socket, request)).ok()
     }
 
     fn stats(&mut self) -> Stats {

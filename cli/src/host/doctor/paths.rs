@@ -342,8 +342,7 @@ impl<'a> Exam<'a> {
 
     fn upstream_dns(&self) -> Option<SocketAddr> {
         let text = fs::read_to_string(&self.options.resolv_conf).ok()?;
-        let mut servers =
-            text.lines().filter_map(|line| line.strip_prefix("nameserver")?.trim().parse::<IpAddr>().ok());
+        let mut servers = skep_resolvconf::ResolvConf::parse(&text).addresses().into_iter();
         let is_outside =
             |server: &IpAddr| !server.is_loopback() && uplink::owner_of(*server).is_none() && self.has_family(*server);
         Some((servers.find(is_outside)?, DNS_PORT).into())

@@ -2,9 +2,10 @@ use std::collections::{BTreeMap, HashMap};
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use skep_cri::v1;
+use skep_resolvconf::ResolvConf;
 
 use super::names::{LABEL, hostname};
-use super::{HostDns, pod_dns, resources, security};
+use super::{pod_dns, resources, security};
 use crate::Options;
 use crate::budget::Budget;
 use crate::pod::PodKey;
@@ -23,7 +24,7 @@ pub(crate) fn sandbox_config(
     key: &PodKey,
     attempt: u32,
     options: &Options,
-    host: &HostDns,
+    host: &ResolvConf,
 ) -> v1::PodSandboxConfig {
     let none = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&none);
@@ -39,6 +40,7 @@ pub(crate) fn sandbox_config(
         });
     let sysctls = context.sysctls.iter().flatten();
     let sysctls = sysctls.map(|sysctl| (security::sysctl_name(&sysctl.name), sysctl.value.clone())).collect();
+    let dns = pod_dns(pod, options, host).config;
     let (short, full) = hostname(pod, &options.cluster_domain);
     let hostname = full.filter(|_| spec.set_hostname_as_fqdn == Some(true)).unwrap_or(short);
     v1::PodSandboxConfig {
@@ -50,7 +52,7 @@ pub(crate) fn sandbox_config(
         }),
         hostname: if host_network { String::new() } else { hostname },
         log_directory: options.log_dir(&key.namespace, &key.name, &key.uid).display().to_string(),
-        dns_config: Some(pod_dns(pod, options, host).config),
+        dns_config: Some(v1::DnsConfig { servers: dns.servers, searches: dns.searches, options: dns.options }),
         port_mappings: if host_network { Vec::new() } else { port_mappings(pod) },
         labels,
         annotations: for_runtime(&pod.metadata.annotations),
