@@ -28,6 +28,8 @@ pub const CONFIG_NODE_POLICY: u32 = (EP_INGRESS | EP_EGRESS) << NODE_POLICY_SHIF
 /// Flag of [`Config::flags`]: routing rules or routes of the administrator may apply to packets for
 /// pods, so these need a route lookup too.
 pub const CONFIG_CUSTOM_ROUTING: u32 = 1 << 10;
+/// Flag of [`Config::flags`]: the bytes of new connections are counted.
+pub const CONFIG_METERED: u32 = 1 << 11;
 
 /// Value of `NODE_ADDRS`: one of the node's own addresses.
 pub const NODE_OWN: u32 = 0;

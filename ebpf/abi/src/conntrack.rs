@@ -149,6 +149,8 @@ pub const CT_CHAINED: u8 = 1 << 2;
 pub const CT_ONE_WAY: u8 = 1 << 3;
 /// Flag of [`CtEntry::flags`]: the handshake was not seen, so the opener is a guess.
 pub const CT_PICKED_UP: u8 = 1 << 4;
+/// Flag of [`CtEntry::flags`]: its payload is counted in `CT_BYTES`.
+pub const CT_METERED: u8 = 1 << 5;
 
 /// Value of `CT_INDEX`: one direction of a connection.
 #[repr(C)]
@@ -162,7 +164,8 @@ pub struct CtEntry {
     pub serial: u16,
     /// Why the connection is tracked.
     pub kind: CtKind,
-    /// [`CT_REPLY`], [`CT_SNAT`], [`CT_CHAINED`], [`CT_ONE_WAY`], [`CT_PICKED_UP`].
+    /// [`CT_REPLY`], [`CT_SNAT`], [`CT_CHAINED`], [`CT_ONE_WAY`], [`CT_PICKED_UP`],
+    /// [`CT_METERED`].
     pub flags: u8,
     /// Id of the service; 0 is none.
     pub service: u32,

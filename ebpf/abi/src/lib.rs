@@ -27,6 +27,7 @@ mod route;
 mod sealed;
 mod service;
 mod stats;
+mod traffic;
 
 pub use affinity::{Affinity, AffinityKey};
 pub use announce::{Announced, AnnouncedKey, Egress};
@@ -34,13 +35,13 @@ pub use balance::{Attempt, BackendKey};
 pub use capture::{Capture, PacketHeader, SNAP_LEN_MAX, Stage, TcProgram};
 pub use config::{
     CONFIG_CUSTOM_ROUTING, CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_FOLLOWED, CONFIG_FOREIGN,
-    CONFIG_MASQUERADE, CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, CONFIG_WATCHED, Config, Link, NODE_OWN, NODE_POD,
-    NODE_SECONDARY, is_daemon_thread,
+    CONFIG_MASQUERADE, CONFIG_METERED, CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, CONFIG_WATCHED, Config, Link,
+    NODE_OWN, NODE_POD, NODE_SECONDARY, is_daemon_thread,
 };
 pub use conntrack::{
-    CT_ALLOWED, CT_BY_SERVER, CT_CHAINED, CT_CHARGED, CT_COUNTED, CT_COUNTERS, CT_DENIED, CT_ENDED, CT_ONE_WAY,
-    CT_PICKED_UP, CT_REPLY, CT_SNAT, CT_SWEEP_ROWS, CT_TICK_BITS, CtCounts, CtEntry, CtImport, CtKind, CtRow, CtState,
-    CtStatus, CtSweep, CtTimeouts, FragmentKey, FragmentPorts, Tuple, ZONE_NODE,
+    CT_ALLOWED, CT_BY_SERVER, CT_CHAINED, CT_CHARGED, CT_COUNTED, CT_COUNTERS, CT_DENIED, CT_ENDED, CT_METERED,
+    CT_ONE_WAY, CT_PICKED_UP, CT_REPLY, CT_SNAT, CT_SWEEP_ROWS, CT_TICK_BITS, CtCounts, CtEntry, CtImport, CtKind,
+    CtRow, CtState, CtStatus, CtSweep, CtTimeouts, FragmentKey, FragmentPorts, Tuple, ZONE_NODE,
 };
 pub use domain::{RESOLVED_PATTERNS_MAX, Resolved, ResolvedKey};
 pub use endpoint::{Endpoint, Mac, PodNetns};
@@ -53,10 +54,10 @@ pub use ip::Ip;
 pub use ipcache::{OVERLAY_VNI, PrefixKey, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL, Remote, TUNNEL_MAC, TUNNEL_PORT};
 pub use map::{
     ABI_VERSION, AFFINITY, ANNOUNCED, ATTEMPTS, BACKENDS, BLOCKS, CAPTURE, CAPTURE_FILTER, CONFIG, CONNECTIONS,
-    CONNTRACK, CT_COUNTS, CT_INDEX, DOMAINS, EGRESS, ENDPOINTS, F_MMAPABLE, F_NO_PREALLOC, FLOW_EVENTS, FRAGMENTS,
-    IDENTITIES, IPCACHE, LINKS, LOGS, MAGLEV, MAPS, METRICS, MapKind, MapSpec, NAMES, NODE_ADDRS, PACKETS, POD_NETNS,
-    POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, RECENT, RECENT_RATES, RESOLVED, ROUTE_MTU, SOCK_ORIGIN, SOURCES,
-    SUSPECTS, SVC, SVC_STATS, TURNS, UDP_ORIGIN, WATCHES, WRITES, size,
+    CONNTRACK, CT_BYTES, CT_COUNTS, CT_INDEX, DOMAINS, EGRESS, ENDPOINTS, F_MMAPABLE, F_NO_PREALLOC, FLOW_EVENTS,
+    FRAGMENTS, IDENTITIES, IPCACHE, LINKS, LOGS, MAGLEV, MAPS, METRICS, MapKind, MapSpec, NAMES, NODE_ADDRS, PACKETS,
+    POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, RECENT, RECENT_RATES, RESOLVED, ROUTE_MTU,
+    SOCK_ORIGIN, SOURCES, SUSPECTS, SVC, SVC_STATS, TRAFFIC, TURNS, UDP_ORIGIN, WATCHES, WRITES, size,
 };
 pub use metric::{Counter, Metric};
 pub use name::{NAME_ENDPOINT, NAME_LEN_MAX, NAME_NODE, NAME_POLICY, NAME_SERVICE, Name, NameKey};
@@ -77,6 +78,7 @@ pub use service::{
     SourcePrefix, Svc, SvcKey,
 };
 pub use stats::{LATENCY_BUCKETS, RuleKey, ServiceStats, latency_floor_us};
+pub use traffic::{OWNER_OUTSIDE, TrafficBytes, TrafficKey};
 
 macro_rules! layout {
     ($($type:ty = $size:literal),+ $(,)?) => {
@@ -99,6 +101,8 @@ layout! {
     Recent = 16,
     ServiceStats = 216,
     RuleKey = 8,
+    TrafficKey = 36,
+    TrafficBytes = 16,
     AffinityKey = 20,
     Affinity = 32,
     AnnouncedKey = 20,

@@ -5,7 +5,7 @@ use crate::{
     Counter, CtCounts, CtEntry, CtRow, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow,
     Metric, Name, NameKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Recent, RecentKey,
     Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, Sealed, ServiceStats, SockOrigin, SourcePrefix, Svc, SvcKey,
-    Tuple, UdpOriginKey, Versioned, WATCHES_MAX,
+    TrafficBytes, TrafficKey, Tuple, UdpOriginKey, Versioned, WATCHES_MAX,
 };
 
 /// Incremented when a map's layout or meaning changes. The daemon then repopulates its own maps
@@ -74,6 +74,8 @@ pub mod size {
     pub const FRAGMENTS: usize = 8_192;
     /// `SVC_STATS`: services that have clients on this node.
     pub const SVC_STATS: usize = 65_536;
+    /// `TRAFFIC`: pairs of a client and a server whose connections have ended in the last minute.
+    pub const TRAFFIC: usize = 32_768;
     /// `POLICY_HITS`.
     pub const POLICY_HITS: usize = 65_536;
     /// `FLOW_EVENTS`, in bytes: some 13,000 events.
@@ -236,6 +238,10 @@ pub const METRICS: MapSpec = map::<u32, Counter>("METRICS", MapKind::PerCpuArray
 /// Service stats, by id.
 pub const SVC_STATS: MapSpec =
     map::<u32, ServiceStats>("SVC_STATS", MapKind::PerCpuHash, F_NO_PREALLOC, size::SVC_STATS);
+/// Bytes of connections that have ended.
+pub const TRAFFIC: MapSpec = map::<TrafficKey, TrafficBytes>("TRAFFIC", MapKind::Hash, F_NO_PREALLOC, size::TRAFFIC);
+/// Bytes of tracked connections, by their row in `CONNTRACK`.
+pub const CT_BYTES: MapSpec = map::<u32, TrafficBytes>("CT_BYTES", MapKind::Array, F_MMAPABLE, size::CONNTRACK);
 /// Hit counters of policy rules.
 pub const POLICY_HITS: MapSpec =
     map::<RuleKey, u64>("POLICY_HITS", MapKind::PerCpuHash, F_NO_PREALLOC, size::POLICY_HITS);
@@ -262,7 +268,7 @@ pub const NAMES: MapSpec = map::<NameKey, Name>("NAMES", MapKind::Hash, F_NO_PRE
 pub const LOGS: MapSpec = map::<(), ()>("AYA_LOGS", MapKind::RingBuf, 0, 1 << 17);
 
 /// Every map of a node.
-pub const MAPS: [MapSpec; 44] = [
+pub const MAPS: [MapSpec; 46] = [
     SVC,
     BACKENDS,
     MAGLEV,
@@ -299,6 +305,8 @@ pub const MAPS: [MapSpec; 44] = [
     WRITES,
     FRAGMENTS,
     SVC_STATS,
+    TRAFFIC,
+    CT_BYTES,
     POLICY_HITS,
     WATCHES,
     FLOW_EVENTS,

@@ -100,6 +100,8 @@ pub enum Metric {
     CtEvicted = 86,
     /// A map's value changed while a program read it, and was read again.
     MapReread = 87,
+    /// The bytes of a connection were not counted, because `TRAFFIC` was full.
+    TrafficNotKept = 88,
 }
 
 impl Metric {
@@ -107,7 +109,7 @@ impl Metric {
     pub const ROWS: u32 = 128;
 
     /// Every metric, by number.
-    pub const ALL: [Self; 47] = [
+    pub const ALL: [Self; 48] = [
         Self::DropNoBackend,
         Self::DropBackendRace,
         Self::DropMalformed,
@@ -155,6 +157,7 @@ impl Metric {
         Self::FlowNotKept,
         Self::CtEvicted,
         Self::MapReread,
+        Self::TrafficNotKept,
     ];
 
     /// The name in tables and metrics.
@@ -207,6 +210,7 @@ impl Metric {
             Self::FlowNotKept => "flow_not_kept",
             Self::CtEvicted => "ct_evicted",
             Self::MapReread => "map_reread",
+            Self::TrafficNotKept => "traffic_not_kept",
         }
     }
 

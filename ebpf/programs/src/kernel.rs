@@ -54,6 +54,21 @@ pub unsafe fn atomic_add(number: *mut i32, change: i32) {
     }
 }
 
+/// As [`atomic_add`].
+///
+/// # Safety
+/// `number` is valid and aligned.
+#[inline(always)]
+pub unsafe fn atomic_add_u64(number: *mut u64, change: u64) {
+    // SAFETY: by the caller.
+    unsafe {
+        #[cfg(target_arch = "bpf")]
+        atomic_xadd::<_, _, { Relaxed }>(number, change);
+        #[cfg(not(target_arch = "bpf"))]
+        AtomicU64::from_ptr(number).fetch_add(change, Relaxed);
+    }
+}
+
 /// Replaces a word atomically if it is `old`. Returns whether it was.
 ///
 /// # Safety

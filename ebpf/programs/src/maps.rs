@@ -7,7 +7,7 @@ use skep_abi::{
     CtCounts, CtEntry, CtRow, Egress, Endpoint, F_MMAPABLE, F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey,
     FragmentPorts, Ip, Link, MaglevRow, Metric, Origin, PacketHeader, Peer, PodNetns, PolicyEpoch, PolicyKey,
     PolicyRow, Recent, RecentKey, Remote, Resolved, ResolvedKey, RouteKey, RuleKey, Sealed, ServiceStats, SockOrigin,
-    Source, Svc, SvcKey, Tuple, UdpOriginKey, Versioned, WATCHES_MAX, size,
+    Source, Svc, SvcKey, TrafficBytes, TrafficKey, Tuple, UdpOriginKey, Versioned, WATCHES_MAX, size,
 };
 
 const NO_PREALLOC: usize = F_NO_PREALLOC as usize;
@@ -73,6 +73,10 @@ pub static POLICY_STATE: Array<PolicyEpoch, 1> = Array::new();
 pub static FRAGMENTS: LruHashMap<FragmentKey, Sealed<FragmentPorts>, { size::FRAGMENTS }> = LruHashMap::new();
 #[btf_map]
 pub static SVC_STATS: PerCpuHashMap<u32, ServiceStats, { size::SVC_STATS }, NO_PREALLOC> = PerCpuHashMap::new();
+#[btf_map]
+pub static TRAFFIC: HashMap<TrafficKey, TrafficBytes, { size::TRAFFIC }, NO_PREALLOC> = HashMap::new();
+#[btf_map]
+pub static CT_BYTES: Array<TrafficBytes, { size::CONNTRACK }, MMAPABLE> = Array::new();
 #[btf_map]
 pub static POLICY_HITS: PerCpuHashMap<RuleKey, u64, { size::POLICY_HITS }, NO_PREALLOC> = PerCpuHashMap::new();
 #[btf_map]

@@ -42,6 +42,7 @@ mod suggest;
 mod traffic;
 mod translation;
 mod turns;
+mod workload;
 
 pub use adjust::Adjustments;
 pub use encryption::{
@@ -70,6 +71,10 @@ pub use suggest::suggest_policies;
 pub use traffic::NodeIdentity;
 pub use translation::ServiceTranslation;
 pub use turns::turns;
+pub use workload::workload;
+
+/// The label with a Node's zone.
+pub const ZONE: &str = "topology.kubernetes.io/zone";
 
 /// The condition of a pod that a Service selects. It is false until all nodes have had the pod as a
 /// ready endpoint once. Controllers count the pod as available only then.

@@ -133,19 +133,21 @@ impl Streamed for Node {
             ),
             is_ready: conditions.any(|one| one.type_ == "Ready" && one.status == "True"),
             annotations: annotations.filter_map(|key| Some((key.to_owned(), annotation(key)?))).collect(),
+            zone: self.labels().get(skep_netmodel::ZONE).map(cut),
         };
         Some(node.encode_to_vec().into())
     }
 
     fn from_value(value: &[u8], _: &str) -> Option<Self> {
-        let v1::Node { addresses, pod_cidrs, is_ready, annotations } = v1::Node::decode(value).ok()?;
+        let v1::Node { addresses, pod_cidrs, is_ready, annotations, zone } = v1::Node::decode(value).ok()?;
+        let labels = zone.map(|zone| [(skep_netmodel::ZONE.to_owned(), zone)].into());
         let addresses = addresses.into_iter().map(|address| NodeAddress { address, type_: INTERNAL_IP.to_owned() });
         let ready = NodeCondition { type_: "Ready".to_owned(), status: "True".to_owned(), ..Default::default() };
         let conditions = is_ready.then(|| vec![ready]);
         Some(Self {
             spec: Some(NodeSpec { pod_cidrs: Some(pod_cidrs), ..NodeSpec::default() }),
             status: Some(NodeStatus { addresses: Some(addresses.collect()), conditions, ..NodeStatus::default() }),
-            metadata: ObjectMeta { annotations: Some(annotations), ..ObjectMeta::default() },
+            metadata: ObjectMeta { labels, annotations: Some(annotations), ..ObjectMeta::default() },
         })
     }
 }

@@ -66,5 +66,4 @@ pub use skep_dns::{is_server as is_dns_server, server_main as dns_server_main};
 pub use socket::socket_path;
 pub use watches::Watches;
 
-/// The label that holds a node's zone.
-const ZONE: &str = "topology.kubernetes.io/zone";
+use skep_netmodel::ZONE;

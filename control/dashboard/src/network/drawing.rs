@@ -56,8 +56,8 @@ fn line(from: (usize, usize), to: (usize, usize), link: &Link) -> Markup {
     let (x2, x3) = if to.0 > from.0 { (end.0, end.0 - BEND) } else { (end.0 + BOX_WIDTH, end.0 + BOX_WIDTH + BEND) };
     let path = format!("M{x1} {y1}C{} {y1} {x3} {y2} {x2} {y2}", x1 + BEND);
     let is_refused = link.refused > 0;
-    // One more pixel per tenfold increase in connections.
-    let width = 1 + (link.forwarded + link.refused).max(1).ilog10().min(4);
+    // One more pixel per tenfold increase in connections, or in bytes from 10 kB/s on.
+    let width = 1 + (link.forwarded + link.refused).max(link.bytes_per_second() / 1_000).max(1).ilog10().min(4);
     let (x, y) = (usize::midpoint(x1 + BEND, x3), usize::midpoint(y1, y2));
     html! {
         path.(if is_refused { "refused" } else { "forwarded" }) d=(path) stroke-width=(width) {}
@@ -65,6 +65,8 @@ fn line(from: (usize, usize), to: (usize, usize), link: &Link) -> Markup {
             text.why x=(x) y=(y - 5) text-anchor="middle" {
                 (link.policy.as_deref().or(link.reason.as_deref()).unwrap_or("refused"))
             }
+        } @else if let Some(rate) = link.rate() {
+            text.in x=(x) y=(y - 5) text-anchor="middle" { (rate) }
         }
     }
 }

@@ -4,12 +4,10 @@ use std::collections::HashMap;
 
 use serde::Deserialize;
 use serde_json::Value;
+use skep_netmodel::workload;
 
 /// The end of a connection that is neither a pod nor a node.
 pub(super) const OUTSIDE: &str = "outside";
-
-/// The characters of names that Kubernetes generates.
-const GENERATED: &str = "bcdfghjklmnpqrstvwxz2456789";
 
 /// A line of `/skep/net/flows`.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -36,6 +34,18 @@ pub(crate) struct End {
     ip: String,
     /// `namespace/name`.
     pod: Option<String>,
+}
+
+/// A row of `/skep/net/traffic?by=pair`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Pair {
+    pub client: String,
+    pub server: String,
+    pub service: String,
+    pub sent_bytes: u64,
+    pub received_bytes: u64,
+    pub rtt_us: Option<u64>,
 }
 
 /// The nodes by their addresses.
@@ -86,25 +96,6 @@ impl Flow {
     }
 }
 
-/// The workload of a pod `namespace/name`, derived from the controllers' naming scheme.
-fn workload(pod: &str) -> String {
-    let is_generated = |part: &str, lens: std::ops::RangeInclusive<usize>| {
-        lens.contains(&part.len()) && part.chars().all(|character| GENERATED.contains(character))
-    };
-    let Some((rest, last)) = pod.rsplit_once('-') else { return pod.to_owned() };
-    // A StatefulSet's pods are numbered.
-    if !last.is_empty() && last.bytes().all(|byte| byte.is_ascii_digit()) {
-        return rest.to_owned();
-    }
-    if !is_generated(last, 5..=5) {
-        return pod.to_owned();
-    }
-    match rest.rsplit_once('-') {
-        Some((name, hash)) if is_generated(hash, 6..=10) => name.to_owned(),
-        _ => rest.to_owned(),
-    }
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use serde_json::json;
@@ -123,19 +114,6 @@ pub(super) mod tests {
             false => json!({"ip": name}),
         };
         serde_json::from_value(json!({"source": end(from), "destination": end(to), "verdict": verdict})).unwrap()
-    }
-
-    #[test]
-    fn pods_belong_to_workloads() {
-        for (pod, name) in [
-            ("shop/cart-7c9d8f6b5-x2vqz", "shop/cart"),
-            ("shop/db-0", "shop/db"),
-            ("kube-system/agent-zk5vq", "kube-system/agent"),
-            ("default/client", "default/client"),
-            ("default/my-client", "default/my-client"),
-        ] {
-            assert_eq!(workload(pod), name);
-        }
     }
 
     #[test]

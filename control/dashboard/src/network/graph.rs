@@ -3,13 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::flow::{Flow, NodeNames};
+use super::flow::{Flow, NodeNames, OUTSIDE, Pair};
 
 /// How long a link stays after its last connection.
 const KEPT: Duration = Duration::from_secs(60);
 
 /// More links would be unreadable. Refused and busy links are kept.
 const LINKS_MAX: usize = 80;
+
+/// Links that the dashboard's map keeps. Further ones are counted as lost events.
+#[doc(alias = "limit")]
+const MAP_LINKS_MAX: usize = 20_000;
 
 /// The links between workloads, by their ends.
 #[derive(Default)]
@@ -32,23 +36,35 @@ pub(crate) struct Link {
     pub service: Option<String>,
     /// The latency of the last connect, in microseconds.
     pub latency_us: Option<u64>,
+    /// Bytes per second in both directions, and the RTT in microseconds, by the clients' node.
+    rates: BTreeMap<String, (u64, Option<u64>)>,
     last: Instant,
+}
+
+impl Link {
+    pub(crate) fn bytes_per_second(&self) -> u64 {
+        self.rates.values().fold(0, |sum, (rate, _)| sum.saturating_add(*rate))
+    }
+
+    /// The rate for display; `None` if the link is idle.
+    pub(crate) fn rate(&self) -> Option<String> {
+        let rate = self.bytes_per_second();
+        let (unit, bits) =
+            [("GiB", 30), ("MiB", 20), ("KiB", 10), ("B", 0)].into_iter().find(|(_, bits)| rate >> *bits > 0_u64)?;
+        Some(format!("{:.*} {unit}/s", usize::from(bits > 0), rate as f64 / 2_f64.powi(bits)))
+    }
+
+    /// The highest RTT that a node reports, in microseconds.
+    pub(crate) fn rtt_us(&self) -> Option<u64> {
+        self.rates.values().filter_map(|(_, rtt_us)| *rtt_us).max()
+    }
 }
 
 impl Graph {
     pub(crate) fn add(&mut self, flow: Flow, nodes: &NodeNames, now: Instant) {
         self.lost += flow.lost.unwrap_or_default();
         let Some(ends) = flow.ends(nodes).filter(|_| flow.verdict.is_some()) else { return };
-        let link = self.links.entry(ends).or_insert(Link {
-            forwarded: 0,
-            refused: 0,
-            reason: None,
-            policy: None,
-            service: None,
-            latency_us: None,
-            last: now,
-        });
-        link.last = now;
+        let Some(link) = self.touch(ends, now) else { return };
         if flow.is_refused() {
             link.refused += 1;
             (link.reason, link.policy) = (flow.reason, flow.policy);
@@ -59,6 +75,50 @@ impl Graph {
         link.latency_us = flow.latency_us.or(link.latency_us);
     }
 
+    /// Replaces a node's rates with those between two readings of its counters.
+    pub(crate) fn measure(&mut self, node: &str, [before, after]: [&[Pair]; 2], elapsed: Duration, now: Instant) {
+        for link in self.links.values_mut() {
+            link.rates.remove(node);
+        }
+        let total = |pair: &Pair| pair.sent_bytes.saturating_add(pair.received_bytes);
+        let before: BTreeMap<_, _> =
+            before.iter().map(|it| ((&it.client, &it.server, &it.service), total(it))).collect();
+        let is_shown = |name: &str| name.contains('/') || name == OUTSIDE;
+        for pair in after.iter().filter(|pair| is_shown(&pair.client) && is_shown(&pair.server)) {
+            let earlier = before.get(&(&pair.client, &pair.server, &pair.service));
+            let bytes = total(pair).saturating_sub(earlier.copied().unwrap_or(0));
+            if (bytes > 0 || pair.rtt_us.is_some())
+                && let Some(link) = self.touch((pair.client.clone(), pair.server.clone()), now)
+            {
+                let (rate, rtt_us) = link.rates.entry(node.to_owned()).or_default();
+                *rate = rate.saturating_add((bytes as f64 / elapsed.as_secs_f64()).ceil() as u64);
+                *rtt_us = pair.rtt_us.max(*rtt_us);
+                if link.service.is_none() && !pair.service.is_empty() {
+                    link.service = Some(pair.service.clone());
+                }
+            }
+        }
+    }
+
+    fn touch(&mut self, ends: (String, String), now: Instant) -> Option<&mut Link> {
+        if self.links.len() >= MAP_LINKS_MAX && !self.links.contains_key(&ends) {
+            self.lost = self.lost.saturating_add(1);
+            return None;
+        }
+        let link = self.links.entry(ends).or_insert(Link {
+            forwarded: 0,
+            refused: 0,
+            reason: None,
+            policy: None,
+            service: None,
+            latency_us: None,
+            rates: BTreeMap::new(),
+            last: now,
+        });
+        link.last = now;
+        Some(link)
+    }
+
     /// Removes expired links.
     pub(crate) fn expire(&mut self, now: Instant) {
         self.links.retain(|_, link| now.duration_since(link.last) < KEPT);
@@ -67,7 +127,7 @@ impl Graph {
     /// The most important links, and how many others there are.
     pub(crate) fn shown(&self) -> (Vec<(&str, &str, &Link)>, usize) {
         let mut links: Vec<_> = self.links.iter().map(|((from, to), link)| (&**from, &**to, link)).collect();
-        links.sort_by_key(|(.., link)| std::cmp::Reverse((link.refused > 0, link.forwarded)));
+        links.sort_by_key(|(.., link)| std::cmp::Reverse((link.refused > 0, link.bytes_per_second(), link.forwarded)));
         let others = links.len().saturating_sub(LINKS_MAX);
         links.truncate(LINKS_MAX);
         // Positions on the map must not depend on the counts.
@@ -80,6 +140,26 @@ impl Graph {
 mod tests {
     use super::super::flow::tests::{flow, nodes};
     use super::*;
+
+    #[test]
+    fn the_rates_of_nodes_are_added_and_replaced() {
+        let (mut graph, now, elapsed) = (Graph::default(), Instant::now(), Duration::from_secs(2));
+        let pair = |client: &str, sent_bytes, rtt_us| Pair {
+            client: client.into(),
+            server: "a/db".into(),
+            sent_bytes,
+            rtt_us,
+            ..Pair::default()
+        };
+        graph.measure("n1", [&[pair("a/web", 100, None)], &[pair("a/web", 300, Some(7))]], elapsed, now);
+        graph.measure("n2", [&[], &[pair("a/web", 20, Some(5)), pair("node", 20, None)]], elapsed, now);
+        let shown = |graph: &Graph| -> Vec<_> {
+            graph.shown().0.iter().map(|(.., link)| (link.bytes_per_second(), link.rtt_us())).collect()
+        };
+        assert_eq!(shown(&graph), [(110, Some(7))]);
+        graph.measure("n1", [&[pair("a/web", 300, None)], &[pair("a/web", 1, None)]], elapsed, now);
+        assert_eq!(shown(&graph), [(10, Some(5))], "the node has restarted");
+    }
 
     #[test]
     fn links_are_counted_and_expire() {

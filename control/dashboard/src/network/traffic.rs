@@ -1,4 +1,4 @@
-//! The nodes' flow events, shared by all viewers of the map.
+//! The nodes' flow events and byte counters, shared by all viewers of the map.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::flow::{Flow, NodeNames};
+use super::flow::{Flow, NodeNames, Pair};
 use super::graph::Graph;
 use crate::api::kernel_path;
 use crate::kind::NODES;
@@ -24,6 +24,13 @@ const REFRESH: Duration = Duration::from_secs(30);
 
 /// The maximum length of a flow line.
 const LINE_LEN_MAX: u64 = 64 << 10;
+
+/// How often the byte counters of each node are read.
+const MEASURE: Duration = Duration::from_secs(5);
+
+/// The bytes of a node's counters that the dashboard reads. A longer answer is ignored.
+#[doc(alias = "limit")]
+const PAIRS_LEN_MAX: u64 = 4 << 20;
 
 /// Streams flows from the nodes while the map has a viewer.
 pub(crate) struct FlowCollector {
@@ -102,11 +109,16 @@ async fn follow_all(client: Client, traffic: Weak<Traffic>) {
                     let is_there = names.contains(name);
                     if !is_there {
                         task.abort();
+                        traffic.lock().graph.measure(name, [&[], &[]], MEASURE, Instant::now());
                     }
                     is_there
                 });
                 for name in names {
-                    let begin = || tasks.spawn(follow(client.clone(), name.clone(), Arc::downgrade(&traffic)));
+                    let begin = || {
+                        let flows = follow(client.clone(), name.clone(), Arc::downgrade(&traffic));
+                        let bytes = measure(client.clone(), name.clone(), Arc::downgrade(&traffic));
+                        tasks.spawn(futures::future::join(flows, bytes))
+                    };
                     followed.entry(name.clone()).or_insert_with(begin);
                 }
                 let mut seen = traffic.lock();
@@ -138,6 +150,27 @@ async fn follow(client: Client, node: String, traffic: Weak<Traffic>) {
         drop(traffic);
         tokio::time::sleep(RETRY).await;
     }
+}
+
+/// Polls a node's byte counters. A node without them still shows its connections.
+async fn measure(client: Client, node: String, traffic: Weak<Traffic>) {
+    let (mut before, mut read_at) = (None::<Vec<Pair>>, Instant::now());
+    loop {
+        let after = tokio::time::timeout(REFRESH, read_pairs(&client, &node)).await.ok().flatten();
+        let readings = before.as_deref().zip(after.as_deref()).unwrap_or_default();
+        let Some(traffic) = traffic.upgrade() else { return };
+        traffic.lock().graph.measure(&node, readings.into(), read_at.elapsed(), Instant::now());
+        drop(traffic);
+        (before, read_at) = (after, Instant::now());
+        tokio::time::sleep(MEASURE).await;
+    }
+}
+
+async fn read_pairs(client: &Client, node: &str) -> Option<Vec<Pair>> {
+    let request = Request::get(kernel_path(node, "traffic?by=pair")).body(Vec::new()).ok()?;
+    let (body, mut json) = (Box::pin(client.request_stream(request).await.ok()?), Vec::new());
+    body.take(PAIRS_LEN_MAX).read_to_end(&mut json).await.ok()?;
+    serde_json::from_slice(&json).ok()
 }
 
 async fn read(lines: impl AsyncBufRead, node: &str, traffic: &Weak<Traffic>) {

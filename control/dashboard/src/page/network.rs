@@ -27,6 +27,8 @@ const EVERY: Duration = Duration::from_secs(1);
 /// The keepalive interval: an SSE comment detects a browser that has disconnected.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
+const COLUMNS: [&str; 9] = ["From", "To", "Service", "Connections", "Refused", "By", "Connect time", "Traffic", "RTT"];
+
 const REFUSED: &str = "The connection map requires permission to get nodes/proxy.";
 
 pub(crate) async fn show(visit: &Visit) -> Response<Body> {
@@ -34,7 +36,7 @@ pub(crate) async fn show(visit: &Visit) -> Response<Body> {
     let content = html! {
         h1 { "Connection map" }
         p.calm {
-            "New connections of the last minute, as the nodes' kernels see them"
+            "Traffic, and new connections of the last minute, as the nodes' kernels see them"
             @if let Some(namespace) = &visit.namespace { ", from and to " (namespace) } "."
         }
         @if may_look {
@@ -96,7 +98,7 @@ fn view(Seen { graph, problems, .. }: &Seen, namespace: &str) -> Markup {
                 h2 #connections { "Connections" }
                 div.scroll { table {
                     thead { tr {
-                        @for title in ["From", "To", "Service", "Connections", "Refused", "By", "Connect time"] {
+                        @for title in COLUMNS {
                             th scope="col" { (title) }
                         }
                     } }
@@ -109,6 +111,8 @@ fn view(Seen { graph, problems, .. }: &Seen, namespace: &str) -> Markup {
                             td.refused[link.refused > 0] data-label="Refused" { (link.refused) }
                             td data-label="By" { (or_none(link.policy.as_deref().or(link.reason.as_deref()))) }
                             td data-label="Connect time" { (or_none(link.latency_us.map(duration).as_deref())) }
+                            td data-label="Traffic" { (or_none(link.rate().as_deref())) }
+                            td data-label="RTT" { (or_none(link.rtt_us().map(duration).as_deref())) }
                         }
                     } }
                 } }

@@ -7,20 +7,23 @@ use aya_ebpf::{
         BPF_SOCK_OPS_RETRANS_CB_FLAG, BPF_SOCK_OPS_STATE_CB, BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB,
         BPF_TCP_CLOSE, BPF_TCP_ESTABLISHED, BPF_TCP_SYN_SENT, bpf_sock_ops,
     },
-    helpers::bpf_sk_storage_get,
+    helpers::{bpf_get_netns_cookie, bpf_sk_storage_get},
     macros::sock_ops,
     programs::SockOpsContext,
 };
 use skep_abi::{
-    BackendKey, Be16, CONFIG_WATCHED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip, Ip4, PROTO_TCP, REASON_RESET,
-    REASON_UNANSWERED, SOCK_COUNTED, SockOrigin,
+    BackendKey, Be16, CONFIG_METERED, CONFIG_WATCHED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip, Ip4, PROTO_TCP,
+    REASON_RESET, REASON_UNANSWERED, REMOTE_NODE, REMOTE_PODS, SOCK_COUNTED, SockOrigin, TrafficBytes, TrafficKey,
 };
 
 use crate::kernel::coarse_ns;
 use crate::maps::{SOCK_ORIGIN, is_on};
 use crate::observe::event::report;
 use crate::observe::stats::{ESTABLISHED, RETRANSMITS, add_stat};
+use crate::observe::traffic::add_traffic;
+use crate::table::address::remote_flags;
 use crate::table::backend::{answered, attempted, count_connection};
+use crate::table::service::is_frontend_for_pods;
 
 const AF_INET: u32 = 2;
 /// `srtt_us` is in eighths of a microsecond.
@@ -28,7 +31,7 @@ const SRTT_SHIFT: u32 = 3;
 
 /// Tracks outgoing connections of pods and the host. The kernel calls this on the first SYN, on
 /// establishment and on each retransmit. Other changes of state only call it if the connection is
-/// counted, or while a watcher is active.
+/// counted, with traffic accounting, or while a watcher is active.
 #[sock_ops]
 fn sock_ops(mut ctx: SockOpsContext) -> u32 {
     let ctx = &mut ctx;
@@ -80,8 +83,8 @@ fn establish(ctx: &mut SockOpsContext) {
     if is_on(CONFIG_WATCHED) {
         let event = FlowEvent { service, latency_us, service_port, verdict: FLOW_FORWARDED, ..FlowEvent::default() };
         report_connection(ctx, event);
-        set_callbacks(ctx, follows_state);
     }
+    set_callbacks(ctx, follows_state || is_on(CONFIG_METERED));
 }
 
 #[inline(always)]
@@ -97,6 +100,9 @@ fn retransmit(ctx: &mut SockOpsContext) {
 /// Handles a connection that has failed, or has begun to close.
 #[inline(always)]
 fn end(ctx: &mut SockOpsContext) {
+    if ctx.arg(1) == BPF_TCP_CLOSE {
+        settle_socket(ctx);
+    }
     if let Some(origin) = stored(ctx, 0)
         && is_counted(origin)
     {
@@ -106,6 +112,34 @@ fn end(ctx: &mut SockOpsContext) {
     if ctx.arg(0) == BPF_TCP_SYN_SENT && ctx.arg(1) == BPF_TCP_CLOSE && is_on(CONFIG_WATCHED) {
         fail(ctx);
     }
+}
+
+/// Moves the bytes of a closed socket to `TRAFFIC`.
+#[inline(always)]
+fn settle_socket(ctx: &mut SockOpsContext) {
+    let ops = ctx.ops;
+    // SAFETY: the context is valid for the whole program.
+    if unsafe { (*ops).data_segs_in | (*ops).data_segs_out } == 0 || !is_on(CONFIG_METERED) {
+        return;
+    }
+    // SAFETY: as above.
+    let (bytes, port, netns) = unsafe {
+        let bytes = TrafficBytes::of_socket((*ops).bytes_acked, (*ops).bytes_received);
+        (bytes, (*ops).remote_port >> 16, bpf_get_netns_cookie(ops.cast()))
+    };
+    let service = stored(ctx, 0).map_or(0, |origin| origin.service);
+    let mut key = TrafficKey { client: Ip::of_cookie(netns), server: ends(ops).1, service };
+    if service == 0 {
+        let place = remote_flags(&key.server);
+        // A connection whose packets are translated is counted in the connection table.
+        if place & REMOTE_PODS == 0 && (key.server.is_loopback() || is_frontend_for_pods(&key.server, port)) {
+            return;
+        }
+        if place & (REMOTE_PODS | REMOTE_NODE) == 0 {
+            key.server = Ip::NONE;
+        }
+    }
+    add_traffic(&key, &bytes);
 }
 
 #[inline(always)]

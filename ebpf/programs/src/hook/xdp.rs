@@ -7,7 +7,9 @@ use aya_ebpf::bindings::{xdp_action, xdp_md};
 use aya_ebpf::helpers::{bpf_xdp_get_buff_len, bpf_xdp_load_bytes, bpf_xdp_store_bytes};
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
-use skep_abi::{Be16, CONFIG_NODE_POLICY, CT_ENDED, CT_SNAT, CtKind, Metric, PROTO_TCP, TUNNEL_PORT, TcProgram};
+use skep_abi::{
+    Be16, CONFIG_NODE_POLICY, CT_ENDED, CT_METERED, CT_SNAT, CtKind, Metric, PROTO_TCP, TUNNEL_PORT, TcProgram,
+};
 use skep_global::global;
 use skep_logic::{
     ETH_LEN, Malformed, Packet, PacketMut, Part, TCP_FIN, TCP_RST, TCP_SYN, has_partial_checksum, rewrite, set_hops,
@@ -16,6 +18,7 @@ use skep_logic::{
 use crate::context::Context;
 use crate::kernel::skb::succeeded;
 use crate::maps::count_bytes;
+use crate::observe::traffic::meter_packet;
 use crate::pipeline::translate::service::is_backend_listed;
 use crate::table::conntrack::{find_connection, now, update_connection};
 
@@ -83,6 +86,9 @@ fn transmit(ctx: *mut xdp_md, cx: &mut Context) -> u32 {
         return xdp_action::XDP_PASS;
     }
     update_connection(&mut cx.conn, &cx.flow, cx.now);
+    if cx.conn.entry.flags & CT_METERED != 0 {
+        meter_frame(ctx, len, cx);
+    }
     let hops = cx.ip.hops() - 1;
     let written = rewrite(&mut frame, &mut cx.ip, &mut cx.flow, &cx.conn.entry.to)
         .and_then(|()| set_hops(&mut frame, &mut cx.ip, hops))
@@ -90,6 +96,11 @@ fn transmit(ctx: *mut xdp_md, cx: &mut Context) -> u32 {
     count_bytes(if cx.conn.is_reply() { Metric::NodePortReverse } else { Metric::NodePortForward } as u32, len);
     count_bytes(if written.is_ok() { Metric::XdpForward } else { Metric::DropMalformed } as u32, len);
     if written.is_ok() { xdp_action::XDP_TX } else { xdp_action::XDP_DROP }
+}
+
+#[global]
+fn meter_frame(ctx: *mut xdp_md, len: u32, cx: &Context) {
+    meter_packet(&Frame(ctx), len, cx);
 }
 
 /// A frame at the XDP hook.

@@ -15,6 +15,7 @@ use crate::kernel::random;
 use crate::kernel::skb::Skb;
 use crate::kernel::socket::{NODE_NETNS, is_connected, socket_state};
 use crate::maps::{config, count};
+use crate::observe::traffic::choose_metering;
 use crate::step::{Step, drop_if};
 use crate::table::address::{is_node, remote_flags};
 use crate::table::backend::{answered, attempted, seed};
@@ -31,7 +32,7 @@ const TRIES_FREE: u32 = 2;
 const BUSY_CONNECTIONS: i32 = 256;
 
 // Groups of owners. Namespaces follow, by their hash, and then the members of all groups.
-const OUTSIDE: u32 = 0;
+const OUTSIDE: u32 = skep_abi::OWNER_OUTSIDE as u32;
 const HOST: u32 = 1;
 const OTHER_NODES: u32 = 2;
 const GROUPS: u32 = CT_COUNTERS as u32 / 2;
@@ -131,6 +132,7 @@ pub fn choose_owners(cx: &mut Context, from: u32, is_from_host: bool) {
 /// another CPU has added a connection for the tuple meanwhile, the packet gets that.
 #[inline(always)]
 pub fn add(skb: Skb, cx: &mut Context) -> Step {
+    choose_metering(cx);
     add_with(cx, |cx| if cx.conn.is(CtKind::DSR) { Added::Yes } else { allocate_port(skb, cx) })
 }
 

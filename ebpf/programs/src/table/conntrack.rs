@@ -5,14 +5,15 @@
 
 use aya_ebpf::bindings::BPF_NOEXIST;
 use skep_abi::{
-    BackendKey, CT_CHARGED, CT_COUNTED, CT_COUNTERS, CT_REPLY, CT_TICK_BITS, CtEntry, CtKind, CtRow, CtState, CtStatus,
-    Ip, Metric, PROTO_TCP, Tuple, ZONE_NODE,
+    BackendKey, CT_CHARGED, CT_COUNTED, CT_COUNTERS, CT_METERED, CT_REPLY, CT_TICK_BITS, CtEntry, CtKind, CtRow,
+    CtState, CtStatus, Ip, Metric, PROTO_TCP, Tuple, ZONE_NODE,
 };
 use skep_global::global;
 use skep_logic::{Flow, advance, exhausted_owner, is_closed, is_tentative, note_ack, ticks_left, verdict_stamp};
 
 use crate::kernel::{atomic_add, coarse_ns, compare_and_swap, random};
 use crate::maps::{CONNTRACK, CT_COUNTS, CT_INDEX, POLICY_STATE, SealedMap as _, config, count};
+use crate::observe::traffic::settle_connection;
 use crate::table::backend::count_connection;
 
 /// Rows that a new connection tries. With 95 % of them established, one in 500,000 finds none.
@@ -363,6 +364,9 @@ fn release_row(number: u32, status: u64) -> bool {
     let Some(entry) = entry.map(|entry| entry.value).filter(|entry| entry.row == number) else { return false };
     let _ = CT_INDEX.remove(original);
     delete_reply(&entry);
+    if entry.flags & CT_METERED != 0 {
+        settle_connection(&entry);
+    }
     free_row(&entry);
     true
 }

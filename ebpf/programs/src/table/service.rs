@@ -143,6 +143,13 @@ pub fn is_frontend(addr: &Ip, port: u32, proto: u32) -> bool {
     find(&Services::OUTSIDE, &mut key, &mut Svc::default())
 }
 
+/// Whether `pod_egress` translates TCP to an address and a port, as from [`Be16::to_ne`].
+#[global]
+pub fn is_frontend_for_pods(addr: &Ip, port: u32) -> bool {
+    let mut key = SvcKey { addr: *addr, port: Be16::from_ne(port), proto: skep_abi::PROTO_TCP, scope: SCOPE_EXTERNAL };
+    find(&Services { is_inside: true, ..Services::OUTSIDE }, &mut key, &mut Svc::default())
+}
+
 #[global]
 fn read_frontend(key: &SvcKey, into: &mut Svc) -> bool {
     SVC.read(*key, into)

@@ -1,10 +1,12 @@
 //! Applies a connection's translation to its packet.
 
+use skep_abi::CT_METERED;
 use skep_global::global;
 use skep_logic::{crc32c_multiply, is_common, rewrite, rewrite_rare};
 
 use crate::context::Context;
 use crate::kernel::skb::Skb;
+use crate::observe::traffic::meter_packet;
 use crate::step::Step;
 
 /// Gives the packet the translated tuple of its connection.
@@ -13,6 +15,9 @@ pub fn rewrite_packet(mut skb: Skb, cx: &mut Context) -> Step {
     if !cx.is_rewritten {
         cx.is_rewritten = true;
         cx.arrived.set(&cx.flow.tuple);
+    }
+    if cx.conn.entry.flags & CT_METERED != 0 {
+        meter_skb(skb, cx);
     }
     if !is_common(&cx.ip) {
         return rewrite_rare_packet(skb, cx);
@@ -27,7 +32,13 @@ pub fn restore(skb: Skb, cx: &mut Context) -> Step {
         return Ok(());
     }
     cx.conn.entry.to.set(&cx.arrived);
+    cx.conn.entry.flags &= !CT_METERED;
     rewrite_packet(skb, cx)
+}
+
+#[global]
+fn meter_skb(skb: Skb, cx: &Context) {
+    meter_packet(&skb, skb.len(), cx);
 }
 
 #[global]

@@ -1,0 +1,52 @@
+//! Traffic accounting (ADR 344).
+
+use crate::Ip;
+
+/// Key of `TRAFFIC`: all connections of a client to a server.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct TrafficKey {
+    /// The client's address, [`Ip::of_cookie`] of a socket's network namespace, or [`Ip::NONE`] for
+    /// all clients outside the cluster.
+    pub client: Ip,
+    /// The address after translation; [`Ip::NONE`] for servers outside that are no backends.
+    pub server: Ip,
+    /// Id of the service; 0 is none.
+    pub service: u32,
+}
+
+/// Value of `TRAFFIC` and `CT_BYTES`: payload, from the client's point of view.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TrafficBytes {
+    /// To the server.
+    pub sent: u64,
+    /// From the server.
+    pub received: u64,
+}
+
+impl TrafficBytes {
+    /// From the counters of a client's TCP socket, which include its SYN.
+    #[inline(always)]
+    pub const fn of_socket(bytes_acked: u64, bytes_received: u64) -> Self {
+        Self { sent: bytes_acked.saturating_sub(1), received: bytes_received }
+    }
+}
+
+impl TrafficKey {
+    /// The key of a tracked connection. `entry` is the one for its client's packets.
+    #[inline(always)]
+    pub const fn of_connection(row: &crate::CtRow, entry: &crate::CtEntry) -> Self {
+        let mut key = Self { client: row.original.src, server: entry.to.dst, service: entry.service };
+        if row.owners[0] == OWNER_OUTSIDE {
+            key.client = Ip::NONE;
+        }
+        if entry.service == 0 {
+            key.server = Ip::NONE;
+        }
+        key
+    }
+}
+
+/// The group in [`crate::CtRow::owners`] of clients outside the cluster.
+pub const OWNER_OUTSIDE: u16 = 0;
