@@ -242,7 +242,7 @@ pub fn full_name(name: &str) -> String {
 }
 
 /// `HOST/PROTOCOL`. A Service may be called `default/tcp`.
-fn split_protocol(text: &str) -> (&str, Option<&str>) {
+pub(crate) fn split_protocol(text: &str) -> (&str, Option<&str>) {
     let Some((host, last)) = text.rsplit_once('/') else { return (text, None) };
     let is_protocol = ["tcp", "udp", "icmp"].iter().any(|name| last.eq_ignore_ascii_case(name));
     let is_host = host.contains('/') || host.contains(':') || host.parse::<IpAddr>().is_ok();

@@ -22,6 +22,7 @@ mod nouns;
 pub mod read;
 mod service;
 mod stats;
+mod tenant;
 mod timing;
 mod verify;
 mod web;

@@ -175,17 +175,27 @@ impl InspectService {
         .await
     }
 
+    /// The local pods.
+    pub(crate) async fn attachments(&self) -> Result<Vec<skep_cni::Attachment>, Status> {
+        let network = self.network.as_ref().and_then(Weak::upgrade);
+        Ok(network
+            .ok_or_else(|| Status::unimplemented("this daemon does not manage the pod network"))?
+            .attachments()
+            .await)
+    }
+
+    /// The pod that has an address on any node. Blocks.
+    pub(crate) fn pod_at(&self, address: IpAddr) -> Option<String> {
+        self.verifiers.iter().filter_map(Weak::upgrade).find_map(|one| one.pod_at(address))
+    }
+
     /// The connections of the last `since` seconds. With `namespaces`, separated by commas, open
     /// ones are only those of their pods.
     async fn connections(&self, query: &Query) -> Result<Observed, Status> {
         let since = query.get("since").and_then(|text| text.parse().ok()).map(Duration::from_secs);
         let since = since.ok_or_else(|| Status::invalid_argument("since: expected a number of seconds"))?;
         let namespaces: Option<HashSet<&str>> = query.get("namespaces").map(|text| text.split(',').collect());
-        let (network, has_node) = (self.network.as_ref().and_then(Weak::upgrade), namespaces.is_none());
-        let pods = network
-            .ok_or_else(|| Status::unimplemented("this daemon does not manage the pod network"))?
-            .attachments()
-            .await;
+        let (pods, has_node) = (self.attachments().await?, namespaces.is_none());
         let pods =
             pods.into_iter().filter(|pod| namespaces.as_ref().is_none_or(|all| all.contains(&*pod.pod_namespace)));
         let (pods, turn): (Vec<_>, _) =

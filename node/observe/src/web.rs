@@ -6,10 +6,11 @@ use axum::extract::{Path, Query as Parameters, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
-use futures::StreamExt as _;
+use futures::{Stream, StreamExt as _};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
+use crate::tenant::TenantService;
 use crate::{InspectService, Query, v1};
 
 /// The answer to a request that fails.
@@ -17,9 +18,17 @@ type Rejection = (StatusCode, String);
 
 /// `GET /skep/net/NOUN`: the JSON of `skep net NOUN list -o json`. `explain` has the parameters
 /// `source` and `destination`, and `flows` those of [`v1::WatchFlowsRequest`]. The caller
-/// authorizes requests.
+/// authorizes requests. `/skep/namespaces/NAMESPACE/net/NOUN` has only the rows of a namespace.
 pub fn routes(service: InspectService) -> Router {
-    Router::new().route("/skep/net/{noun}", get(answer)).route("/skep/net/flows", get(flows)).with_state(service)
+    let tenants = Router::new()
+        .route("/skep/namespaces/{namespace}/net/{noun}", get(tenant_answer))
+        .route("/skep/namespaces/{namespace}/net/flows", get(tenant_flows))
+        .with_state(TenantService::new(service.clone()));
+    Router::new()
+        .route("/skep/net/{noun}", get(answer))
+        .route("/skep/net/flows", get(flows))
+        .with_state(service)
+        .merge::<Router>(tenants)
 }
 
 async fn answer(
@@ -31,12 +40,31 @@ async fn answer(
     Ok(([(header::CONTENT_TYPE, "application/json")], text).into_response())
 }
 
-/// One JSON object a line, until the client closes the connection.
 async fn flows(
     State(service): State<InspectService>,
     Parameters(wanted): Parameters<v1::WatchFlowsRequest>,
 ) -> Result<Response, Rejection> {
-    let batches = ReceiverStream::new(service.flows(wanted).await.map_err(rejection)?);
+    Ok(flow_lines(ReceiverStream::new(service.flows(wanted).await.map_err(rejection)?)))
+}
+
+async fn tenant_answer(
+    State(service): State<TenantService>,
+    Path((namespace, noun)): Path<(String, String)>,
+    Parameters(query): Parameters<Query>,
+) -> Result<String, Rejection> {
+    service.get(&namespace, noun, query).await.map_err(rejection)
+}
+
+async fn tenant_flows(
+    State(service): State<TenantService>,
+    Path(namespace): Path<String>,
+    Parameters(wanted): Parameters<v1::WatchFlowsRequest>,
+) -> Result<Response, Rejection> {
+    Ok(flow_lines(service.flows(&namespace, wanted).await.map_err(rejection)?))
+}
+
+/// One JSON object a line, until the client closes the connection.
+fn flow_lines(batches: impl Stream<Item = Vec<v1::FlowEvent>> + Send + 'static) -> Response {
     let lines = batches.map(|batch| {
         let mut text = Vec::new();
         for event in batch {
@@ -45,7 +73,7 @@ async fn flows(
         }
         Ok::<_, serde_json::Error>(text)
     });
-    Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response())
+    ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
 }
 
 fn rejection(status: Status) -> Rejection {

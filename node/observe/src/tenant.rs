@@ -1,0 +1,168 @@
+//! Serves the users of one namespace, who must learn nothing of others (ADR 347).
+//!
+//! Nouns and parameters are refused or ignored unless they are listed here.
+
+mod explain;
+mod flows;
+mod rows;
+mod scope;
+
+use std::time::{Duration, Instant};
+
+use futures::stream::BoxStream;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use skep_fair::{FairPool, PoolLimits};
+use tonic::{Code, Status};
+
+use self::flows::Streams;
+use self::scope::Scope;
+use crate::{InspectService, Query, read, v1};
+
+/// Requests for `pods/network` of one namespace that wait on a node. The node serves one at a time,
+/// and is idle for as long as it took. Further ones get 429.
+#[doc(alias = "limit")]
+const WAITING_MAX: usize = 8;
+const TURN_TIMEOUT: Duration = Duration::from_secs(20);
+/// The size of a node's response for `pods/network`. A larger one is an error.
+#[doc(alias = "limit")]
+const RESPONSE_BYTES_MAX: usize = 8 << 20;
+
+/// An [`InspectService`] that is limited to the namespace of each request.
+#[derive(Clone)]
+pub(crate) struct TenantService {
+    service: InspectService,
+    turns: FairPool,
+    streams: Streams,
+}
+
+impl TenantService {
+    pub(crate) fn new(service: InspectService) -> Self {
+        let turns = FairPool::new(PoolLimits { permits: 1, tenant_permits: 1, tenant_waiters: WAITING_MAX });
+        Self { service, turns, streams: Streams::default() }
+    }
+
+    /// The namespace's rows of a noun, as JSON.
+    pub(crate) async fn get(&self, namespace: &str, noun: String, query: Query) -> Result<String, Status> {
+        self.in_turn(namespace, move |service, scope| async move { answer(&service, scope, &noun, &query).await }).await
+    }
+
+    /// The flows of the namespace's pods.
+    pub(crate) async fn flows(
+        &self,
+        namespace: &str,
+        wanted: v1::WatchFlowsRequest,
+    ) -> Result<BoxStream<'static, Vec<v1::FlowEvent>>, Status> {
+        let streams = self.streams.clone();
+        self.in_turn(namespace, move |service, scope| streams.open(service, scope, wanted)).await
+    }
+
+    /// Runs `work` when it is the namespace's turn. A task keeps the turn, because blocking reads
+    /// continue after a client has left.
+    async fn in_turn<T, F>(&self, namespace: &str, work: impl FnOnce(InspectService, Scope) -> F) -> Result<T, Status>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Status>> + Send + 'static,
+    {
+        let Ok(Ok(turn)) = tokio::time::timeout(TURN_TIMEOUT, self.turns.acquire(namespace)).await else {
+            return Err(Status::resource_exhausted("too many requests"));
+        };
+        let (began, (sender, receiver)) = (Instant::now(), tokio::sync::oneshot::channel());
+        let work = work(self.service.clone(), Scope::observe(&self.service, namespace).await?);
+        tokio::spawn(async move {
+            let _client_left = sender.send(work.await);
+            tokio::time::sleep(began.elapsed()).await;
+            drop(turn);
+        });
+        receiver.await.unwrap_or_else(|error| Err(Status::internal(error.to_string()))).map_err(public_error)
+    }
+}
+
+async fn answer(service: &InspectService, scope: Scope, noun: &str, query: &Query) -> Result<String, Status> {
+    let request = Request { service, scope, noun, query: Query::new() };
+    match noun {
+        "service" => request.filter(rows::services).await,
+        "backend" => {
+            Request { noun: "service", ..request }.filter(|scope, all| read::backends(rows::services(scope, all))).await
+        }
+        "service-stats" => request.each(|scope, row: v1::ServiceStats| scope.owns(&row.service).then_some(row)).await,
+        "endpoint" => request.each(rows::endpoint).await,
+        "policy" => request.each(rows::policy).await,
+        "ct" | "nat" => {
+            let target = query.get("target").map_or("", String::as_str);
+            request.scope.check(target)?;
+            request.with(query, &["target"]).each(rows::connection).await
+        }
+        // The same as in a pod's resolv.conf.
+        "resolver" => service.get(noun, Query::new()).await,
+        "traffic" => request.with(query, &["by", "limit"]).scoped().await,
+        "drops" => encode(&flows::drops(service, &request.scope).await?),
+        "explain" => encode(&explain::answer(service, request.scope, query).await?),
+        _ => Err(Status::invalid_argument(format!(
+            "{noun} is about the whole node, and requires the permission to get nodes/proxy"
+        ))),
+    }
+}
+
+/// A request for the unfiltered rows of a noun.
+struct Request<'a> {
+    service: &'a InspectService,
+    scope: Scope,
+    noun: &'a str,
+    query: Query,
+}
+
+impl Request<'_> {
+    /// Passes on some parameters of the user.
+    fn with(mut self, query: &Query, names: &[&str]) -> Self {
+        self.query.extend(names.iter().filter_map(|name| Some(((*name).to_owned(), query.get(*name)?.clone()))));
+        self
+    }
+
+    /// For a noun that filters by itself, before it sums up.
+    async fn scoped(mut self) -> Result<String, Status> {
+        self.query.insert("namespace".to_owned(), self.scope.namespace);
+        self.service.get(self.noun, self.query).await
+    }
+
+    async fn each<T: DeserializeOwned + Serialize + 'static>(
+        self,
+        filter: fn(&Scope, T) -> Option<T>,
+    ) -> Result<String, Status> {
+        self.filter(move |scope, all: Vec<T>| all.into_iter().filter_map(|row| filter(scope, row)).collect::<Vec<_>>())
+            .await
+    }
+
+    async fn filter<T: DeserializeOwned, U: Serialize>(
+        self,
+        filter: impl FnOnce(&Scope, T) -> U + Send + 'static,
+    ) -> Result<String, Status> {
+        let (text, scope) = (self.service.get(self.noun, self.query).await?, self.scope);
+        let work = move || encode(&filter(&scope, serde_json::from_str(&text).map_err(internal)?));
+        tokio::task::spawn_blocking(work).await.map_err(internal)?
+    }
+}
+
+fn encode(value: &impl Serialize) -> Result<String, Status> {
+    let text = serde_json::to_string(value).map_err(internal)?;
+    if text.len() > RESPONSE_BYTES_MAX {
+        return Err(Status::invalid_argument("the response is too large: ask for one Service or address"));
+    }
+    Ok(text)
+}
+
+fn internal(error: impl std::fmt::Display) -> Status {
+    Status::internal(error.to_string())
+}
+
+/// The error for the user. Those of the kernel may name others, and 404 stands for an older node.
+fn public_error(status: Status) -> Status {
+    match status.code() {
+        Code::InvalidArgument | Code::NotFound | Code::Unimplemented => Status::invalid_argument(status.message()),
+        Code::ResourceExhausted => status,
+        _ => {
+            tracing::warn!(error = status.message(), "failed to serve a request for pods/network");
+            Status::internal("cannot read the datapath: the node's log has the reason")
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Filters the rows of tables. Ids and row numbers are replaced, because they count the objects of
+//! all namespaces.
+
+use std::collections::HashMap;
+
+use super::scope::Scope;
+use crate::v1;
+
+pub(super) fn services(scope: &Scope, mut all: Vec<v1::Service>) -> Vec<v1::Service> {
+    let (mut ids, mut rows) = (HashMap::new(), HashMap::new());
+    let renumber = |seen: &mut HashMap<u32, u32>, id| {
+        let next = seen.len() as u32 + 1;
+        *seen.entry(id).or_insert(next)
+    };
+    all.retain(|service| scope.owns(&service.name));
+    for service in &mut all {
+        // A row may have been reused during the read.
+        service.backends.retain(|backend| scope.owns(&backend.service));
+        service.id = renumber(&mut ids, service.id);
+        for backend in &mut service.backends {
+            (backend.service_id, backend.row) = (service.id, renumber(&mut rows, backend.row));
+            // An EndpointSlice can have any address.
+            backend.pod = scope.own(std::mem::take(&mut backend.pod));
+        }
+        service.base = service.backends.first().map_or(0, |backend| backend.row);
+    }
+    all
+}
+
+pub(super) fn endpoint(scope: &Scope, row: v1::Endpoint) -> Option<v1::Endpoint> {
+    scope.owns(&row.pod).then_some(v1::Endpoint { id: 0, ifindex: 0, ..row })
+}
+
+/// Even without its name, a row for a peer elsewhere would tell that a selector matches.
+pub(super) fn policy(scope: &Scope, row: v1::PolicyRow) -> Option<v1::PolicyRow> {
+    let is_visible = |peer: &str| match peer.split_once(' ') {
+        Some(("pods", rest)) => rest.split_once('{').is_some_and(|(namespace, _)| namespace == scope.namespace),
+        Some(("namespace", name)) => name == scope.namespace,
+        Some(("block", rest)) => rest.split_once(" of ").is_some_and(|(_, namespace)| namespace == scope.namespace),
+        _ => matches!(peer, "anyone" | "any pod"),
+    };
+    let is_own = scope.owns(&row.rule) && is_visible(&row.subject) && is_visible(&row.peer);
+    is_own.then_some(v1::PolicyRow { subject_id: 0, peer_id: 0, ..row })
+}
+
+/// The connections of a pod are deleted with it, so none is from an earlier owner of an address.
+pub(super) fn connection(scope: &Scope, mut row: v1::Connection) -> Option<v1::Connection> {
+    let [is_client, is_server] = [&row.source, &row.new_destination].map(|end| scope.pod_at(end).is_some());
+    if !row.service.is_empty() && !scope.owns(&row.service) {
+        // Each end sees only its own side of the translation.
+        row.service.clear();
+        if is_client {
+            (row.new_destination, row.new_destination_port) = (row.destination.clone(), row.destination_port);
+        } else {
+            (row.destination, row.destination_port) = (row.new_destination.clone(), row.new_destination_port);
+        }
+    }
+    (is_client || is_server).then_some(row)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn services_reveal_no_other_names_or_numbers() {
+        let backends = json!([{"row": 70, "service": "a/x:80", "service_id": 9, "pod": "ab/db"}]);
+        let all = json!([{"name": "ab/x:80", "id": 8}, {"name": "a/x:80", "id": 9, "base": 70, "backends": backends}]);
+        let backends = json!([{"row": 1, "service": "a/x:80", "service_id": 1}]);
+        let own: v1::Service = from_value(json!({"name": "a/x:80", "id": 1, "base": 1, "backends": backends})).unwrap();
+        assert_eq!(services(&Scope::example(), from_value(all).unwrap()), [own]);
+    }
+
+    #[test]
+    fn policy_rows_with_other_peers_or_rules_are_left_out() {
+        for (peer, rule, is_shown) in [
+            ("pods a{app=x}", "a/p ingress[0]", true),
+            ("block 10.0.0.0/8 of a", "a/p ingress[0]", true),
+            ("pods ab{app=x}", "a/p ingress[0]", false),
+            ("namespace ab", "a/p ingress[0]", false),
+            ("anyone", "Admin:p ingress[0]", false),
+        ] {
+            let row = from_value(json!({"subject": "pods a{}", "peer": peer, "rule": rule})).unwrap();
+            assert_eq!(policy(&Scope::example(), row).is_some(), is_shown, "{peer} {rule}");
+        }
+    }
+}
