@@ -80,13 +80,16 @@ check_host() {
 }
 
 # By line: compiling; RocksDB bindings and gRPC; running nodes; checking that no netfilter rules are used; fetching
-# kubectl; DNS tests with a second C library.
+# kubectl; DNS tests with a second C library; tests in a terminal.
 packages="gcc g++ make libc6-dev
 libclang-dev protobuf-compiler
 busybox-static iproute2
 iptables nftables
 python3-pip
-musl-tools"
+musl-tools
+tmux"
+# Ubuntu 24.04 has bpftool only in the package of its kernel's tools.
+if grep -qx ID=debian /etc/os-release 2>/dev/null; then packages="$packages bpftool"; fi
 # Debian's packages conflict with Docker's containerd.io, which has both binaries.
 for runtime in containerd runc; do PATH="$PATH:/usr/sbin" command -v $runtime >/dev/null || packages="$packages $runtime"; done
 # The static libraries that conda-forge's RocksDB needs.

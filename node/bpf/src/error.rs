@@ -71,6 +71,9 @@ pub enum Error {
     /// Another reader follows the debug lines.
     #[error("eBPF debug log already has a reader")]
     DebugBusy,
+    /// A map cannot be listed.
+    #[error(transparent)]
+    NotListed(#[from] skep_tables::NotListed),
     /// The node has another capture.
     #[error("another capture is running on this node: stop it first")]
     CaptureBusy,

@@ -11,6 +11,7 @@ pub(crate) mod history;
 pub(crate) mod hook;
 mod neighbours;
 pub(crate) mod policy;
+mod raw;
 pub(crate) mod sockets;
 pub(crate) mod stats;
 

@@ -1,5 +1,6 @@
 //! The kernel's interfaces: bpf(2), maps, netlink and the clock.
 
+pub(crate) mod btf;
 pub(crate) mod clock;
 pub(crate) mod clsact;
 pub(crate) mod mapped;

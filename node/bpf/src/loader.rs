@@ -2,6 +2,7 @@
 
 pub(crate) mod attach;
 pub(crate) mod grow;
+pub(crate) mod layout;
 pub(crate) mod load;
 pub(crate) mod migrate;
 pub(crate) mod options;

@@ -9,7 +9,7 @@ use skep_abi::{
     CONFIG_DEBUG, CONFIG_FOREIGN, CONFIG_MASQUERADE, Ip, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
 };
 use skep_bpf::{AffinityRow, ConnectionRow, Error, Inspector, NeighbourRow, SnatPorts};
-use skep_tables::{MapEntry, ServiceRow};
+use skep_tables::{MapCopies, MapEntry, Selection, ServiceRow, browse};
 
 use crate::read::{link_name, mac, program_rows};
 use crate::{read, v1};
@@ -54,6 +54,12 @@ pub fn get(kernel: &Inspector, noun: &str, query: &Query, links: bool) -> Result
             let map = query.get("map").map(String::as_str).unwrap_or_default();
             kernel.entries(map)?.and_then(|entries| json(&entries.into_iter().map(entry).collect::<Vec<_>>()))
         }
+        "map-rows" => {
+            let [map, service, search, offset] =
+                ["map", "service", "search", "offset"].map(|name| query.get(name).map_or("", String::as_str));
+            json(&browse(kernel, &Selection { map, service, search, offset: offset.parse().unwrap_or(0) })?)
+        }
+        "map-dump" => json(&MapCopies::of(kernel)?),
         "prog-stats" => {
             let asked = query.get("interval_ms").and_then(|text| text.parse().ok()).map(Duration::from_millis);
             let rows = kernel.sample_programs(asked.unwrap_or(SAMPLE).min(SAMPLE_MAX))?;

@@ -17,7 +17,9 @@
 
 mod addresses;
 mod balancing;
+mod browse;
 mod decode;
+mod field;
 mod plan;
 mod policy;
 mod policy_rows;
@@ -29,7 +31,9 @@ mod tables;
 mod verify;
 
 pub use balancing::{decode_algorithm, decode_row};
+pub use browse::{MapCopies, NotListed, PAGE_ENTRIES_MAX, Page, PageEntry, RawMaps, Selection, browse, has_words};
 pub use decode::{BackendRow, ServiceRow, decode_frontends, decode_services};
+pub use field::{Field, FieldKind};
 pub use plan::{Full, Plan};
 pub use policy::{PolicyDump, PolicyPlan, encode, fits};
 pub use policy_rows::{

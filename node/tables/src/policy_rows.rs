@@ -143,7 +143,7 @@ pub(crate) fn decode_ports(prefix: &PolicyPrefix) -> Ports {
     Ports { proto: prefix.key.proto, port: prefix.key.port.get(), bits }
 }
 
-fn text(names: &BTreeMap<u32, String>, id: u32) -> String {
+pub(crate) fn text(names: &BTreeMap<u32, String>, id: u32) -> String {
     match id {
         PEER_ANYONE => "anyone".to_owned(),
         PEER_ANY_POD => "any pod".to_owned(),

@@ -22,6 +22,7 @@ use crate::kernel::mapped::MappedRows;
 use crate::kernel::sys;
 use crate::kernel::table::Table;
 use crate::loader::grow::copy_rows;
+use crate::loader::layout::create_map;
 use crate::loader::load::Programs;
 use crate::loader::pin::{Pins, TRIALS};
 use crate::{Error, Inspector};
@@ -135,7 +136,7 @@ impl Trial {
 fn copy(kernel: &Inspector, spec: &MapSpec) -> Result<OwnedFd, Error> {
     let what = || format!("copy map {}", spec.name);
     let held: sys::MapInfo = sys::info(kernel.pins.require_map(spec)?.as_fd()).context(what)?;
-    let map = sys::map_create(spec, held.max_entries).context(what)?;
+    let map = create_map(spec, held.max_entries).context(what)?;
     let into = map.try_clone().context(what)?;
     match *spec {
         CONNTRACK => copy_rows::<CtRow>(&kernel.pins, spec, map.as_fd(), held.max_entries)?,

@@ -21,6 +21,7 @@ const PROG_TEST_RUN: i32 = 10;
 const PROG_GET_FD_BY_ID: i32 = 13;
 const OBJ_GET_INFO_BY_FD: i32 = 15;
 const PROG_QUERY: i32 = 16;
+const BTF_LOAD: i32 = 18;
 const MAP_LOOKUP_BATCH: i32 = 24;
 const MAP_UPDATE_BATCH: i32 = 26;
 const MAP_DELETE_BATCH: i32 = 27;
@@ -132,8 +133,20 @@ fn raw(fd: BorrowedFd<'_>) -> u32 {
     fd.as_raw_fd() as u32
 }
 
-/// Creates a map without BTF.
-pub(crate) fn map_create(spec: &MapSpec, entries: u32) -> io::Result<OwnedFd> {
+/// Loads BTF.
+pub(crate) fn btf_load(btf: &[u8]) -> io::Result<OwnedFd> {
+    #[repr(C)]
+    struct Load {
+        btf: u64,
+        log: u64,
+        btf_size: u32,
+        log_size: u32,
+    }
+    bpf(BTF_LOAD, &mut Load { btf: btf.as_ptr() as u64, log: 0, btf_size: btf.len() as u32, log_size: 0 }).map(owned)
+}
+
+/// Creates a map. `btf` comes with the type ids of the key and the value.
+pub(crate) fn map_create(spec: &MapSpec, entries: u32, btf: Option<(BorrowedFd<'_>, [u32; 2])>) -> io::Result<OwnedFd> {
     #[repr(C)]
     struct Create {
         kind: u32,
@@ -144,7 +157,11 @@ pub(crate) fn map_create(spec: &MapSpec, entries: u32) -> io::Result<OwnedFd> {
         inner: u32,
         numa_node: u32,
         name: [u8; 16],
+        ifindex: u32,
+        btf_fd: u32,
+        btf_ids: [u32; 2],
     }
+    let (btf_fd, btf_ids) = btf.map(|(fd, ids)| (raw(fd), ids)).unwrap_or_default();
     let mut name = [0; 16];
     name.iter_mut().zip(spec.name.bytes().take(15)).for_each(|(to, from)| *to = from);
     let mut attr = Create {
@@ -156,6 +173,9 @@ pub(crate) fn map_create(spec: &MapSpec, entries: u32) -> io::Result<OwnedFd> {
         inner: 0,
         numa_node: 0,
         name,
+        ifindex: 0,
+        btf_fd,
+        btf_ids,
     };
     bpf(MAP_CREATE, &mut attr).map(owned)
 }
@@ -237,6 +257,26 @@ pub(crate) fn dump(map: BorrowedFd<'_>, info: &MapInfo) -> io::Result<(Vec<u8>, 
     keys.truncate(bytes(info.key_size, count as u32));
     values.truncate(bytes(info.value_size, count as u32));
     Ok((keys, values))
+}
+
+/// Passes each key and value of a map of any layout to `each`, in constant memory. `value_len` must
+/// be what the kernel writes for a key: for a per-CPU map, the padded values of all possible CPUs.
+pub(crate) fn visit_bytes(map: BorrowedFd<'_>, value_len: usize, mut each: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
+    const BATCH: u32 = 1024;
+    let info: MapInfo = info(map)?;
+    let (key_len, count) = (info.key_size as usize, info.max_entries.min(BATCH));
+    let [mut keys, mut values] = [key_len, value_len].map(|len| vec![0_u8; len * count as usize]);
+    let mut cursor = None;
+    // The walk of a trie starts again if its last key is deleted.
+    for _ in 0..=2 * info.max_entries.div_ceil(BATCH) {
+        let (len, is_last) =
+            next_batch(map, &mut cursor, count, [keys.as_mut_ptr() as u64, values.as_mut_ptr() as u64])?;
+        keys.chunks(key_len).zip(values.chunks(value_len)).take(len).for_each(|(key, value)| each(key, value));
+        if is_last {
+            break;
+        }
+    }
+    Ok(())
 }
 
 fn next_batch(

@@ -14,7 +14,7 @@ use crate::Error;
 use crate::error::Context as _;
 use crate::inspect::Inspector;
 use crate::kernel::mapped::MappedRows;
-use crate::kernel::sys;
+use crate::loader::layout::create_map;
 use crate::loader::pin::Pins;
 
 /// The size of the keys and values of an eBPF map that grows on demand. The limits for Services and
@@ -34,7 +34,7 @@ pub(crate) fn replace(pins: &Pins, inspector: &Inspector, full: Full) -> Result<
     let Some(spec) = MAPS.iter().find(|spec| spec.name == full.map) else { return Err(full.into()) };
     let Some(entries) = next_size(spec, &full) else { return Err(full.into()) };
     let what = || format!("resize map {} from {} to {entries} entries", spec.name, full.capacity);
-    let map = sys::map_create(spec, entries).context(what)?;
+    let map = create_map(spec, entries).context(what)?;
     let copy = map.try_clone().context(what)?;
     match *spec {
         SVC => maps.services.copy_to(copy)?,

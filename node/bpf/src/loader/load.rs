@@ -14,6 +14,7 @@ use skep_abi::{MAPS, MapKind};
 use crate::Error;
 use crate::error::Context as _;
 use crate::kernel::sys;
+use crate::loader::layout::create_map;
 use crate::loader::options::Sizes;
 use crate::loader::pin::Pins;
 
@@ -31,9 +32,9 @@ impl Programs {
     /// pinned.
     pub(crate) fn load(pins: &Pins, sizes: &Sizes) -> Result<Self, Error> {
         for spec in &MAPS {
-            // The loader creates the map of socket storage, because that needs BTF.
+            // The loader creates the map of socket storage, with the object's own BTF.
             if pins.open_map(spec)?.is_none() && spec.kind != MapKind::SkStorage {
-                let map = sys::map_create(spec, sizes.of(spec)).context(|| format!("create map {}", spec.name))?;
+                let map = create_map(spec, sizes.of(spec)).context(|| format!("create map {}", spec.name))?;
                 sys::pin(map.as_fd(), &pins.map(spec)).context(|| format!("pin map {}", spec.name))?;
             }
         }
@@ -48,8 +49,7 @@ impl Programs {
 
     /// Loads some programs. All maps must be pinned, except that of socket storage.
     pub(crate) fn load_some(pins: &Pins, is_wanted: fn(&str) -> bool) -> Result<Self, Error> {
-        let mut elf = Vec::new();
-        DeflateDecoder::new(OBJECT).read_to_end(&mut elf).context(|| "decompress the eBPF object".to_owned())?;
+        let elf = object_bytes().context(|| "decompress the eBPF object".to_owned())?;
         let mut object = open_object(&elf, pins).map_err(|source| Error::Object(Box::new(source)))?;
         let queue = Mutex::new(object.programs_mut().filter(|(name, _)| is_wanted(name)).collect::<Vec<_>>());
         let load = |(name, program): (&str, &mut Program)| match load_program(program) {
@@ -96,6 +96,13 @@ impl Programs {
     pub(crate) fn get(&self, name: &str) -> &OwnedFd {
         self.by_name.get(name).expect("every program is loaded at the start")
     }
+}
+
+/// The embedded object.
+pub(crate) fn object_bytes() -> io::Result<Vec<u8>> {
+    let mut elf = Vec::new();
+    DeflateDecoder::new(OBJECT).read_to_end(&mut elf)?;
+    Ok(elf)
 }
 
 /// Parses the object and binds it to the pinned maps.

@@ -19,6 +19,7 @@ use self::connections::FormerTable;
 use crate::Error;
 use crate::error::Context as _;
 use crate::kernel::sys;
+use crate::loader::layout::create_map;
 use crate::loader::load::Programs;
 use crate::loader::options::Sizes;
 use crate::loader::pin::{Pins, difference, is_fixed};
@@ -99,7 +100,7 @@ impl Migration {
             }
             // A map that has grown keeps its size.
             if !is_fixed(spec) && !matches!(spec.kind, MapKind::SkStorage | MapKind::RingBuf) {
-                let map = sys::map_create(spec, sizes.of(spec).max(info.max_entries)).context(what)?;
+                let map = create_map(spec, sizes.of(spec).max(info.max_entries)).context(what)?;
                 sys::pin(map.as_fd(), &pins.map(spec)).context(what)?;
             }
         }

@@ -1,0 +1,203 @@
+//! The fields of each map, from the BTF of the embedded object, and maps that have them (ADR 346).
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::sync::LazyLock;
+
+use object::{Object as _, ObjectSection as _};
+use skep_abi::{DOMAINS, MAPS, MapKind, MapSpec, NAMES};
+use skep_tables::{Field, FieldKind};
+
+use crate::kernel::btf::{self, Btf, Type};
+use crate::kernel::sys;
+use crate::loader::load::object_bytes;
+
+/// `BTF_INT_SIGNED`, in the word that follows an integer type.
+const SIGNED: u32 = 1 << 24;
+/// Members of wrappers, which add nothing to a field's name.
+const TRANSPARENT: [&str; 5] = ["__0", "value", "data", "status", "original"];
+
+/// Encodes BTF.
+struct Encoder {
+    words: Vec<u32>,
+    strings: Vec<u8>,
+    types: u32,
+}
+
+/// The fields of a map's key and value, by offset. A ring buffer has none.
+pub(crate) fn fields(spec: &MapSpec) -> Option<&'static [Field]> {
+    static LAYOUTS: LazyLock<Option<BTreeMap<&str, Vec<Field>>>> = LazyLock::new(|| {
+        let elf = object_bytes().ok()?;
+        let file = object::File::parse(elf.as_slice()).ok()?;
+        let btf = Btf::parse(file.section_by_name(".BTF")?.data().ok()?)?;
+        Some(MAPS.iter().filter_map(|spec| Some((spec.name, describe(&btf, spec)?))).collect())
+    });
+    LAYOUTS.as_ref()?.get(spec.name).map(Vec::as_slice)
+}
+
+/// Creates a map with BTF, or without it if the kernel refuses that.
+pub(crate) fn create_map(spec: &MapSpec, entries: u32) -> io::Result<OwnedFd> {
+    let Some(fields) = fields(spec) else { return sys::map_create(spec, entries, None) };
+    let (bytes, ids) = Encoder::encode(spec, fields);
+    sys::btf_load(&bytes).and_then(|btf| sys::map_create(spec, entries, Some((btf.as_fd(), ids)))).or_else(|error| {
+        let map = sys::map_create(spec, entries, None)?;
+        tracing::warn!(%error, map = spec.name, "kernel refused the map's BTF; bpftool shows no field names");
+        Ok(map)
+    })
+}
+
+pub(crate) fn is_array(spec: &MapSpec) -> bool {
+    matches!(spec.kind, MapKind::Array | MapKind::PerCpuArray)
+}
+
+fn describe(btf: &Btf<'_>, spec: &MapSpec) -> Option<Vec<Field>> {
+    let part = |is_key| Field::word("", is_key, if is_key { 0 } else { spec.key_size });
+    let name = |is_key| flatten(btf, btf.find(btf::STRUCT, "Name")?, part(is_key));
+    let declared = |member, is_key| {
+        let definition = btf.get(btf.find(btf::VAR, spec.name)?.size_or_type)?;
+        let (_, pointer, _) = btf.members(definition).into_iter().find(|(name, ..)| *name == member)?;
+        flatten(btf, btf.get(btf.get(pointer)?.size_or_type)?, part(is_key))
+    };
+    let parts = match *spec {
+        _ if spec.kind == MapKind::RingBuf => return None,
+        // No program uses these two, so the object does not declare them.
+        NAMES => [vec![Field::word("kind", true, 0), Field::word("id", true, 4)], name(false)?],
+        DOMAINS => [name(true)?, vec![Field::word("peer", false, spec.key_size)]],
+        _ => [declared("key", true)?, declared("value", false)?],
+    };
+    let mut fields = parts.concat();
+    fields.sort_by_key(|field| field.offset);
+    for field in fields.iter_mut().filter(|field| field.name.is_empty()) {
+        field.name = plain_name(spec, field).to_owned();
+    }
+    Some(fields)
+}
+
+/// The name of a key or value that is no struct.
+fn plain_name(spec: &MapSpec, field: &Field) -> &'static str {
+    match (spec.name, field.is_key) {
+        _ if field.kind == FieldKind::Address => "addr",
+        (_, true) if is_array(spec) => "index",
+        ("TURNS" | "SVC_STATS", true) => "service",
+        ("LINKS", true) => "ifindex",
+        ("POD_NETNS", true) => "netns_cookie",
+        (_, true) => "key",
+        ("CONNECTIONS", _) => "open",
+        ("MAGLEV", _) => "slots",
+        ("NODE_ADDRS", _) => "kind",
+        ("POLICY_HITS", _) => "hits",
+        ("POLICY_VERSION", _) => "version",
+        ("ROUTE_MTU", _) => "mtu",
+        ("TURNS", _) => "turn",
+        _ => "value",
+    }
+}
+
+/// The fields of a type that has the name and the offset of `at`.
+fn flatten<'a>(btf: &Btf<'a>, of: &Type<'a>, at: Field) -> Option<Vec<Field>> {
+    let below = |name: &str, offset: u32| {
+        let path = [at.name.as_str(), name].into_iter().filter(|it| !it.is_empty() && !TRANSPARENT.contains(it));
+        Field::word(&path.collect::<Vec<_>>().join("_"), at.is_key, at.offset + offset)
+    };
+    let kind = match (of.kind, of.name) {
+        (btf::INT, _) if of.word(0)? & SIGNED != 0 => FieldKind::Signed,
+        (btf::INT | btf::ENUM, _) => FieldKind::Unsigned,
+        (btf::STRUCT, "Ip") => FieldKind::Address,
+        (btf::STRUCT, "Be16") => FieldKind::Port,
+        (btf::STRUCT, "CtState") => FieldKind::CtState,
+        (btf::STRUCT, "CtKind") => FieldKind::CtKind,
+        (btf::STRUCT, "Name") => {
+            let text = Field { kind: FieldKind::Text, width: 1, count: of.size_or_type - 2, ..below("text", 2) };
+            return Some(vec![Field { width: 2, ..below("len", 0) }, text]);
+        }
+        (btf::STRUCT, _) => {
+            let members = btf.members(of).into_iter();
+            let members = members.map(|(name, id, bit)| flatten(btf, btf.get(id)?, below(name, bit / 8)));
+            return Some(members.collect::<Option<Vec<_>>>()?.concat());
+        }
+        (btf::ARRAY, _) => {
+            let (element, len) = (btf.get(of.word(0)?)?, of.word(2)?);
+            if let [only] = flatten(btf, element, at.clone())?.as_slice() {
+                return Some(vec![Field { count: only.count * len, ..only.clone() }]);
+            }
+            let elements =
+                (0..len).map(|at| flatten(btf, element, below(&format!("n{at}"), at * element.size_or_type)));
+            return Some(elements.collect::<Option<Vec<_>>>()?.concat());
+        }
+        _ => return None,
+    };
+    Some(vec![Field { kind, width: of.size_or_type as u8, ..at }])
+}
+
+impl Encoder {
+    /// The id of the first type, which is that of all indexes.
+    const INDEX: u32 = 1;
+
+    /// Returns the BTF, and the type ids of the key and the value.
+    fn encode(spec: &MapSpec, fields: &[Field]) -> (Vec<u8>, [u32; 2]) {
+        const VERSION: u8 = 1;
+        const HEADER_LEN: u32 = 24;
+        let mut to = Self { words: Vec::new(), strings: vec![0], types: 0 };
+        to.add("u32", btf::INT, 4, &[32]);
+        let (key, value) = fields.split_at(fields.partition_point(|field| field.is_key));
+        let key = if is_array(spec) { Self::INDEX } else { to.add_struct("key", key, 0, spec.key_size) };
+        let value = to.add_struct("value", value, spec.key_size, spec.value_size);
+        let types_len = 4 * to.words.len() as u32;
+        let header = [HEADER_LEN, 0, types_len, types_len, to.strings.len() as u32];
+        let words = header.into_iter().chain(to.words).flat_map(u32::to_ne_bytes);
+        (
+            btf::MAGIC.to_ne_bytes().into_iter().chain([VERSION, 0]).chain(words).chain(to.strings).collect(),
+            [key, value],
+        )
+    }
+
+    fn add_struct(&mut self, name: &str, fields: &[Field], start: u32, size: u32) -> u32 {
+        let member = |it: &Field| [self.add_name(&it.name), self.add_field(it), 8 * (it.offset - start)];
+        let members: Vec<u32> = fields.iter().flat_map(member).collect();
+        self.add(name, btf::STRUCT, size, &members)
+    }
+
+    fn add_field(&mut self, field: &Field) -> u32 {
+        let (width, bytes) = (u32::from(field.width), field.range().len() as u32);
+        let (name, width, sign) = match field.kind {
+            // BTF has no byte order, so a port would show as another number.
+            FieldKind::Address | FieldKind::Port => ("u8".to_owned(), 1, 0),
+            // bpftool prints an array of this name as a string.
+            FieldKind::Text => ("char".to_owned(), 1, 0),
+            FieldKind::Signed => (format!("s{}", 8 * width), width, SIGNED),
+            _ => (format!("u{}", 8 * width), width, 0),
+        };
+        let element = self.add(&name, btf::INT, width, &[sign | (8 * width)]);
+        if bytes == width { element } else { self.add("", btf::ARRAY, 0, &[element, Self::INDEX, bytes / width]) }
+    }
+
+    /// Returns the type's id.
+    fn add(&mut self, name: &str, kind: u32, size: u32, data: &[u32]) -> u32 {
+        let name = if name.is_empty() { 0 } else { self.add_name(name) };
+        let members = if kind == btf::STRUCT { data.len() as u32 / 3 } else { 0 };
+        self.words.extend([name, kind << 24 | members, size].iter().chain(data));
+        self.types += 1;
+        self.types
+    }
+
+    fn add_name(&mut self, name: &str) -> u32 {
+        let offset = self.strings.len() as u32;
+        self.strings.extend(name.bytes().chain([0]));
+        offset
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_byte_of_each_map_is_in_one_field() {
+        for spec in MAPS.iter().filter(|spec| spec.kind != MapKind::RingBuf) {
+            let mut ranges = fields(spec).expect(spec.name).iter().map(Field::range);
+            let end = ranges.try_fold(0, |end, range| (range.start == end).then_some(range.end));
+            assert_eq!(end, Some((spec.key_size + spec.value_size) as usize), "{}", spec.name);
+        }
+    }
+}

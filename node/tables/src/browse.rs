@@ -1,0 +1,225 @@
+//! Selects and decodes the entries of any map, in the kernel or in a copy (ADR 346).
+
+mod copy;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use skep_abi::{
+    BACKENDS, ENDPOINTS, IDENTITIES, METRICS, Metric, NAME_ENDPOINT, NAME_POLICY, NAME_SERVICE, NAMES, POLICY, SVC,
+};
+
+pub use self::copy::MapCopies;
+use crate::{Field, FieldKind, policy_rows};
+
+/// Entries on a page of `skep net map browse`. Later ones are on the next page.
+#[doc(alias = "limit")]
+pub const PAGE_ENTRIES_MAX: usize = 500;
+
+/// Failure to list a map.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot list map {map}: {reason}")]
+pub struct NotListed {
+    /// The map's name.
+    pub map: String,
+    /// The cause.
+    pub reason: String,
+}
+
+impl NotListed {
+    /// From a map's name and the cause.
+    pub fn new(map: &str, reason: &str) -> Self {
+        Self { map: map.to_owned(), reason: reason.to_owned() }
+    }
+}
+
+/// A node's maps, as bytes.
+pub trait RawMaps {
+    /// The fields of a map's entries.
+    ///
+    /// # Errors
+    /// There is no such map, or it cannot be listed.
+    fn fields(&self, map: &str) -> Result<Vec<Field>, NotListed>;
+
+    /// Passes each entry to `each`. Returns the number of entries that a copy lacks.
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    fn visit(&self, map: &str, each: &mut dyn FnMut(&[u8])) -> Result<usize, NotListed>;
+}
+
+/// The entries to show.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Selection<'a> {
+    /// The map's name.
+    pub map: &'a str,
+    /// `NAMESPACE/NAME[:PORT]`, or empty for all.
+    pub service: &'a str,
+    /// As for [`has_words`].
+    pub search: &'a str,
+    /// Matching entries to skip.
+    pub offset: usize,
+}
+
+/// Entries of a map, in the kernel's order.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Page {
+    /// The layout of the entries.
+    pub fields: Vec<Field>,
+    /// At most [`PAGE_ENTRIES_MAX`].
+    pub entries: Vec<PageEntry>,
+    /// Matching entries on all pages.
+    pub matched: usize,
+    /// Entries that did not fit into the copy.
+    pub omitted: usize,
+}
+
+/// An entry of a [`Page`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PageEntry {
+    /// Key and value, in hexadecimal.
+    pub hex: String,
+    /// The text of each field.
+    pub values: Vec<String>,
+    /// For each field, the name of its id or address; empty if there is none.
+    pub names: Vec<String>,
+}
+
+/// The names of ids and of local pods' addresses.
+#[derive(Default)]
+struct Names {
+    services: BTreeMap<u32, String>,
+    policies: BTreeMap<u32, String>,
+    pods: BTreeMap<Vec<u8>, String>,
+}
+
+/// A condition on an entry.
+type Test = Box<dyn Fn(&[u8]) -> bool>;
+
+/// Reads a whole map, and keeps one page of it.
+///
+/// # Errors
+/// A map cannot be listed, or does not refer to Services although one is selected.
+pub fn browse(maps: &dyn RawMaps, wanted: &Selection<'_>) -> Result<Page, NotListed> {
+    let (fields, names) = (maps.fields(wanted.map)?, Names::read(maps)?);
+    let is_selected = select(maps, &names, wanted)?;
+    let values = |entry: &[u8]| fields.iter().map(|field| field.text(entry)).collect::<Vec<_>>();
+    let names = |entry: &[u8]| fields.iter().map(|field| names.of(wanted.map, field, entry)).collect::<Vec<_>>();
+    let is_found = |entry: &[u8]| {
+        let texts = fields.iter().zip(values(entry)).filter(|(field, _)| field.name != "seal");
+        has_words(&texts.map(|(_, text)| text).chain(names(entry)).collect::<Vec<_>>(), wanted.search)
+    };
+    let (mut entries, mut matched) = (Vec::new(), 0);
+    let omitted = maps.visit(wanted.map, &mut |entry| {
+        if is_selected(entry) && (wanted.search.is_empty() || is_found(entry)) {
+            if matched >= wanted.offset && entries.len() < PAGE_ENTRIES_MAX {
+                entries.push(PageEntry { hex: copy::encode(entry), values: values(entry), names: names(entry) });
+            }
+            matched += 1;
+        }
+    })?;
+    Ok(Page { fields, entries, matched, omitted })
+}
+
+/// Whether each word of `search` is part of one of the texts, in any case.
+pub fn has_words(texts: &[String], search: &str) -> bool {
+    let text = texts.join(" ").to_lowercase();
+    search.to_lowercase().split_whitespace().all(|word| text.contains(word))
+}
+
+fn select(maps: &dyn RawMaps, names: &Names, wanted: &Selection<'_>) -> Result<Test, NotListed> {
+    if wanted.service.is_empty() {
+        return if wanted.map == BACKENDS.name { backends(maps, |_| true) } else { Ok(Box::new(|_| true)) };
+    }
+    let is_wanted =
+        |name: &str| name.strip_prefix(wanted.service).is_some_and(|it| it.is_empty() || it.starts_with([':', ' ']));
+    let ids: BTreeSet<u32> = names.services.iter().filter(|(_, name)| is_wanted(name)).map(|(id, _)| *id).collect();
+    if wanted.map == BACKENDS.name {
+        backends(maps, |id| ids.contains(&id))
+    } else if wanted.map == POLICY.name {
+        policy(maps, &backends(maps, |id| ids.contains(&id))?)
+    } else {
+        let [service] = find(maps, wanted.map, ["service"])?;
+        Ok(Box::new(move |entry| ids.contains(&service.number(entry))))
+    }
+}
+
+/// The rows of `BACKENDS` that frontends point to. Other rows may still hold former backends.
+fn backends(maps: &dyn RawMaps, is_wanted: impl Fn(u32) -> bool) -> Result<Test, NotListed> {
+    let (fields, mut lists) = (find(maps, SVC.name, ["service", "base", "active", "terminating"])?, BTreeSet::new());
+    maps.visit(SVC.name, &mut |entry| {
+        let [service, base, active, terminating] = fields.each_ref().map(|field| field.number(entry));
+        if is_wanted(service) && active | terminating != 0 {
+            lists.insert((base, active.saturating_add(terminating)));
+        }
+    })?;
+    let [index] = find(maps, BACKENDS.name, ["index"])?;
+    Ok(Box::new(move |entry| {
+        let row = index.number(entry);
+        lists.range(..=(row, u32::MAX)).next_back().is_some_and(|&(base, len)| row - base < len)
+    }))
+}
+
+/// The rows of `POLICY` that name the identity or the namespace of a backend.
+fn policy(maps: &dyn RawMaps, is_backend: &Test) -> Result<Test, NotListed> {
+    let (mut addresses, mut ids) = (BTreeSet::new(), BTreeSet::new());
+    let [address] = find(maps, BACKENDS.name, ["addr"])?;
+    maps.visit(BACKENDS.name, &mut |entry| addresses.extend(is_backend(entry).then(|| address.bytes(entry).to_vec())))?;
+    let [address, identity, namespace] = find(maps, IDENTITIES.name, ["addr", "after_identity", "after_namespace"])?;
+    maps.visit(IDENTITIES.name, &mut |entry| {
+        if addresses.contains(address.bytes(entry)) {
+            ids.extend([identity.number(entry), namespace.number(entry)].into_iter().filter(|id| *id != 0));
+        }
+    })?;
+    let ends = find(maps, POLICY.name, ["subject", "peer"])?;
+    Ok(Box::new(move |entry| ends.iter().any(|end| ids.contains(&end.number(entry)))))
+}
+
+fn find<const N: usize>(maps: &dyn RawMaps, map: &str, names: [&str; N]) -> Result<[Field; N], NotListed> {
+    let fields = maps.fields(map)?;
+    let found: Vec<Field> =
+        names.iter().filter_map(|name| fields.iter().find(|it| it.name == *name)).cloned().collect();
+    found.try_into().map_err(|_| NotListed::new(map, &format!("missing field {}", names.join(" or "))))
+}
+
+impl Names {
+    fn read(maps: &dyn RawMaps) -> Result<Self, NotListed> {
+        let (mut names, mut endpoints) = (Self::default(), BTreeMap::new());
+        let [kind, id, text] = find(maps, NAMES.name, ["kind", "id", "text"])?;
+        maps.visit(NAMES.name, &mut |entry| {
+            let table = match kind.number(entry) {
+                NAME_SERVICE => &mut names.services,
+                NAME_POLICY => &mut names.policies,
+                NAME_ENDPOINT => &mut endpoints,
+                _ => return,
+            };
+            table.insert(id.number(entry), skep_abi::Name::new(&text.text(entry)).as_str().to_owned());
+        })?;
+        let [address, id] = find(maps, ENDPOINTS.name, ["addr", "id"])?;
+        maps.visit(ENDPOINTS.name, &mut |entry| {
+            let pod: Option<&String> = endpoints.get(&id.number(entry));
+            names.pods.extend(pod.map(|pod| (address.bytes(entry).to_vec(), pod.clone())));
+        })?;
+        Ok(names)
+    }
+
+    fn of(&self, map: &str, field: &Field, entry: &[u8]) -> String {
+        let id = field.number(entry);
+        let name = match field.noun() {
+            _ if field.kind == FieldKind::Address => self.pods.get(field.bytes(entry)).cloned(),
+            "service" => self.services.get(&id).cloned(),
+            "subject" | "peer" if map == POLICY.name => Some(policy_rows::text(&self.policies, id)),
+            "namespace" if map == IDENTITIES.name => self.policies.get(&id).cloned(),
+            "identity" | "policy" => self.policies.get(&id).cloned(),
+            "index" if map == METRICS.name => {
+                Metric::ALL.into_iter().find(|it| *it as u32 == id).map(|it| it.name().to_owned())
+            }
+            _ => None,
+        };
+        name.unwrap_or_default()
+    }
+}
