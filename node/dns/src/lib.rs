@@ -16,26 +16,34 @@
 //!   reached from outside the node.
 //! * Each namespace has its own caches, and its own share of the queries to upstream servers.
 //! * An address that a policy allows by its name is in the kernel before a pod gets it.
+//! * No pod can displace another pod's stats.
 //! * A panic costs one query, or one change.
 //!
 //! Tasks: the server has one thread, with a task for each interface, each TCP connection, and each
 //! query that waits for upstream servers. All are limited per interface. Blocking tasks write the
-//! zone to disk and to the next server. In the daemon, two tasks read the server's output.
+//! zone to disk and to the next server, and answer [`ask`]. In the daemon, two tasks read the
+//! server's output.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
 
 mod answer_cache;
+mod control;
 mod handover;
+mod health;
 mod link;
 mod links;
 mod message;
+mod metrics;
 mod outbox;
 mod policy;
 mod pressure;
 mod process;
+mod query_log;
+pub mod report;
 mod resolver;
 mod server;
+mod tally;
 mod upstream;
 mod zone;
 mod zone_file;
@@ -43,6 +51,7 @@ mod zone_file;
 /// The default DNS port.
 pub const PORT: u16 = 53;
 
+pub use control::{Request, Verb, ask, write_metrics};
 pub use handover::stop;
 pub use hickory_proto::rr::Name;
 pub use link::reserve;

@@ -20,10 +20,11 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::PORT;
 use crate::message::{Decoded, Reply, Request, Transport, decode, encode};
 use crate::outbox::{Outbox, send};
+use crate::query_log::{Exchange, PodLog};
 use crate::resolver::Resolver;
+use crate::{PORT, metrics};
 
 /// The longest query over UDP.
 const QUERY_LEN_MAX: usize = 4_096;
@@ -54,6 +55,7 @@ struct Client {
     resolver: Arc<Resolver>,
     search: Vec<Name>,
     waiting: Semaphore,
+    log: Arc<PodLog>,
 }
 
 impl Sockets {
@@ -78,8 +80,14 @@ impl Sockets {
 }
 
 /// Answers until `stop`. Then finishes the queries that it has read, and the open connections.
-pub(crate) async fn serve(sockets: Arc<Sockets>, resolver: Arc<Resolver>, search: Vec<Name>, stop: CancellationToken) {
-    let client = Arc::new(Client { resolver, search, waiting: Semaphore::new(WAITING_MAX) });
+pub(crate) async fn serve(
+    sockets: Arc<Sockets>,
+    resolver: Arc<Resolver>,
+    search: Vec<Name>,
+    log: Arc<PodLog>,
+    stop: CancellationToken,
+) {
+    let client = Arc::new(Client { resolver, search, waiting: Semaphore::new(WAITING_MAX), log });
     tokio::join!(serve_udp(&sockets, &client, &stop), serve_tcp(&sockets.tcp, &client, &stop));
 }
 
@@ -128,21 +136,22 @@ async fn serve_udp(sockets: &Arc<Sockets>, client: &Arc<Client>, stop: &Cancella
         };
         let (mut answered, began) = (0, Instant::now());
         while let Ok((len, from)) = received {
-            match client.answer(buffer.get(..len).unwrap_or_default(), Transport::Udp) {
+            let (step, exchange) = client.answer(buffer.get(..len).unwrap_or_default(), Transport::Udp, began);
+            match step {
                 Step::Send(answer) if is_busy => outbox.add(from, &answer),
                 Step::Send(answer) => send(socket, &answer, from).await,
                 Step::Nothing => {}
                 Step::Ask(request) => {
                     let (sockets, client) = (Arc::clone(sockets), Arc::clone(client));
                     waiting.spawn(async move {
-                        if let Some(answer) = client.resolve(&request, from.ip()).await {
+                        if let Some(answer) = client.resolve(&request, from.ip(), exchange).await {
                             send(&sockets.udp, &answer, from).await;
                         }
                     });
                 }
             }
             answered += 1;
-            if answered == TURN_LEN_MAX || began.elapsed() > TURN_TIME_MAX {
+            if answered == TURN_LEN_MAX || exchange.took > TURN_TIME_MAX {
                 break;
             }
             received = socket.try_recv_from(&mut buffer);
@@ -196,11 +205,11 @@ async fn serve_connection(mut stream: Socket, client: &Client) -> io::Result<()>
             io::Result::Ok(question)
         };
         let question = tokio::time::timeout(IDLE_MAX, read).await??;
-        let (began, step) = (Instant::now(), client.answer(&question, Transport::Tcp));
-        client.end_turn(began).await;
+        let (step, exchange) = client.answer(&question, Transport::Tcp, Instant::now());
+        client.end_turn(exchange.began).await;
         let answer = match step {
             Step::Send(answer) => Some(answer),
-            Step::Ask(request) => client.resolve(&request, stream.connection().peer().ip()).await,
+            Step::Ask(request) => client.resolve(&request, stream.connection().peer().ip(), exchange).await,
             Step::Nothing => None,
         };
         let Some(answer) = answer else { return Ok(()) };
@@ -233,9 +242,16 @@ impl Client {
         }
     }
 
-    fn answer(&self, message: &[u8], transport: Transport) -> Step {
+    fn answer(&self, message: &[u8], transport: Transport, began: Instant) -> (Step, Exchange) {
         // This only reads the zone, and each entry of the cache is written in one step.
-        skep_supervisor::catch(|| self.look_up(message, transport)).unwrap_or(Step::Nothing)
+        let step = skep_supervisor::catch(|| self.look_up(message, transport)).unwrap_or(Step::Nothing);
+        let exchange = Exchange { transport, forwarded: false, began, took: began.elapsed() };
+        match &step {
+            Step::Send(answer) => self.log.record(answer, exchange),
+            Step::Nothing => metrics::count(&metrics::IGNORED),
+            Step::Ask(_) => {}
+        }
+        (step, exchange)
     }
 
     fn look_up(&self, message: &[u8], transport: Transport) -> Step {
@@ -262,14 +278,27 @@ impl Client {
         Step::Send(answer)
     }
 
-    async fn resolve(&self, request: &Request, from: IpAddr) -> Option<Vec<u8>> {
+    async fn resolve(&self, request: &Request, from: IpAddr, mut exchange: Exchange) -> Option<Vec<u8>> {
         let reply = match self.waiting.try_acquire() {
-            Ok(_permit) => self.resolver.resolve(&request.query, &self.search).await,
+            Ok(_permit) => {
+                let mut reply = pin!(self.resolver.resolve(&request.query, &self.search));
+                // Only upstream servers make it wait.
+                std::future::poll_fn(|context| {
+                    let poll = reply.as_mut().poll(context);
+                    exchange.forwarded |= poll.is_pending();
+                    poll
+                })
+                .await
+            }
             // A failure would end musl's search, though the zone may have the name that it wants.
-            Err(_) => self.resolver.answer(&request.query, &[]).unwrap_or_else(|| Reply::empty(ResponseCode::ServFail)),
+            Err(_) => {
+                metrics::count(&metrics::REJECTS);
+                self.resolver.answer(&request.query, &[]).unwrap_or_else(|| Reply::empty(ResponseCode::ServFail))
+            }
         };
         self.resolver.policy.iter().for_each(|policy| policy.record(from, &reply));
         encode(request, reply)
+            .inspect(|answer| self.log.record(answer, Exchange { took: exchange.began.elapsed(), ..exchange }))
     }
 }
 
@@ -285,7 +314,7 @@ mod tests {
         let mut zone = Zone::new("cluster.local.".parse().unwrap(), Vec::new());
         zone.apply(crate::Change::complete());
         let resolver = Arc::new(Resolver::new(Arc::new(std::sync::RwLock::new(zone)), Vec::new()));
-        Arc::new(Client { resolver, search, waiting: Semaphore::new(waiting_max) })
+        Arc::new(Client { resolver, search, waiting: Semaphore::new(waiting_max), log: Arc::default() })
     }
 
     #[tokio::test]
@@ -294,9 +323,15 @@ mod tests {
         for (name, code) in [("web.b.a.svc.cluster.local.", ResponseCode::NXDomain), ("b.", ResponseCode::ServFail)] {
             let mut question = Message::query();
             question.add_query(Query::query(name.parse().unwrap(), RecordType::A));
-            let Step::Ask(request) = client.answer(&question.to_vec().unwrap(), Transport::Udp) else { panic!() };
+            let (Step::Ask(request), exchange) =
+                client.answer(&question.to_vec().unwrap(), Transport::Udp, Instant::now())
+            else {
+                panic!()
+            };
             assert_eq!(
-                Message::from_vec(&client.resolve(&request, [0; 4].into()).await.unwrap()).unwrap().response_code,
+                Message::from_vec(&client.resolve(&request, [0; 4].into(), exchange).await.unwrap())
+                    .unwrap()
+                    .response_code,
                 code
             );
         }

@@ -12,19 +12,22 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::link::{Sockets, serve};
+use crate::query_log::QueryLogs;
 use crate::resolver::Resolver;
 
 /// The interface of host processes and host-network pods.
 const LOOPBACK: &str = "lo";
 
 /// A pod's interface and its search list.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodLink {
     /// The name of the interface on the node.
     pub name: String,
     /// The pod's namespace, whose pods share caches and limits.
     #[serde(default)]
     pub namespace: String,
+    /// The pod's name.
+    pub pod: String,
     /// The domains in the pod's `resolv.conf`.
     pub search: Vec<String>,
 }
@@ -33,6 +36,7 @@ pub struct PodLink {
 pub(crate) struct Links {
     addresses: Vec<IpAddr>,
     resolver: Arc<Resolver>,
+    pub(crate) logs: Arc<QueryLogs>,
     /// The predecessor's sockets by interface and address, until the first sync.
     inherited: BTreeMap<(String, IpAddr), Sockets>,
     served: BTreeMap<String, Served>,
@@ -50,12 +54,13 @@ impl Links {
     pub(crate) fn new(addresses: Vec<IpAddr>, resolver: Arc<Resolver>, inherited: Vec<[OwnedFd; 2]>) -> Self {
         // An error means that the interface is gone.
         let inherited = inherited.into_iter().filter_map(|fds| Sockets::adopt(fds).ok()).collect();
-        Self { addresses, resolver, inherited, served: BTreeMap::new(), stop: CancellationToken::new() }
+        let logs = Arc::new(QueryLogs::new());
+        Self { addresses, resolver, logs, inherited, served: BTreeMap::new(), stop: CancellationToken::new() }
     }
 
     /// Opens sockets on new interfaces, and closes those of removed ones.
     pub(crate) fn sync(&mut self, links: &[PodLink]) {
-        let own = PodLink { name: LOOPBACK.to_owned(), namespace: String::new(), search: Vec::new() };
+        let own = PodLink { name: LOOPBACK.to_owned(), ..PodLink::default() };
         let wanted: BTreeMap<&str, &PodLink> =
             links.iter().chain([&own]).map(|link| (link.name.as_str(), link)).collect();
         // An interface's task only ends by a panic. Its sockets are then reopened.
@@ -89,7 +94,7 @@ impl Links {
     }
 
     fn open(&mut self, pod: &PodLink) -> io::Result<Served> {
-        let PodLink { name: link, namespace, search } = pod;
+        let PodLink { name: link, namespace, pod: name, search } = pod;
         let shared = self.served.values().map(|served| &served.resolver).find(|it| it.namespace == *namespace);
         let resolver = shared.cloned().unwrap_or_else(|| self.resolver.for_namespace(namespace));
         let mut served = Served { link: pod.clone(), resolver, sockets: Vec::new(), tasks: JoinSet::new() };
@@ -97,8 +102,8 @@ impl Links {
         for &address in &self.addresses {
             let inherited = self.inherited.remove(&(link.to_owned(), address));
             let sockets = Arc::new(inherited.map_or_else(|| Sockets::open(link, address), Ok)?);
-            let stop = self.stop.child_token();
-            served.tasks.spawn(serve(Arc::clone(&sockets), Arc::clone(&served.resolver), search.clone(), stop));
+            let (log, stop) = (self.logs.open(namespace, name), self.stop.child_token());
+            served.tasks.spawn(serve(Arc::clone(&sockets), Arc::clone(&served.resolver), search.clone(), log, stop));
             served.sockets.push(sockets);
         }
         Ok(served)

@@ -2,35 +2,48 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hash};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::ChildStdout;
 
+use crate::query_log::lock;
+use crate::report::Answer;
 use crate::upstream::CACHE_LEN_MAX;
 
 static LAST_REPORT: Mutex<Option<[f64; 2]>> = Mutex::new(None);
 
-/// Estimates the entries of a resolver's cache, which does not expose their number. Holds the time
-/// and the TTL of each answer, by the hash of its query.
+/// Estimates the entries of a resolver's cache, which does not expose them. Holds each answer with
+/// its time and TTL, by the hash of its query.
 #[derive(Default)]
-pub(crate) struct CacheUsage(Mutex<HashMap<u64, (Instant, Duration)>>);
+pub(crate) struct CacheUsage(Mutex<HashMap<u64, (Instant, Duration, Arc<Answer>)>>);
 
 impl CacheUsage {
-    pub(crate) fn record(&self, query: impl Hash, ttl: Duration) {
+    pub(crate) fn record(&self, query: impl Hash, ttl: Duration, answer: impl FnOnce() -> Answer) {
         let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if (answers.len() as u64) < CACHE_LEN_MAX {
             let hash = answers.hasher().hash_one(query);
-            answers.insert(hash, (Instant::now(), ttl));
+            if answers.get(&hash).is_none_or(|(at, ttl, _)| at.elapsed() >= *ttl) {
+                answers.insert(hash, (Instant::now(), ttl, Arc::new(answer())));
+            }
         }
     }
 
-    /// Forgets the expired answers, and returns the fraction of the cache that the others take.
-    pub(crate) fn sweep(&self) -> f64 {
+    /// Forgets the expired answers, and returns the number of the others.
+    pub(crate) fn sweep(&self) -> usize {
         let (mut answers, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
-        answers.retain(|_, (at, ttl)| now - *at < *ttl);
-        answers.len() as f64 / CACHE_LEN_MAX as f64
+        answers.retain(|_, (at, ttl, _)| now - *at < *ttl);
+        answers.len()
+    }
+
+    /// The unexpired answers, each with its remaining seconds.
+    pub(crate) fn list(&self) -> Vec<(Arc<Answer>, u64)> {
+        let (answers, now) = (lock(&self.0), Instant::now());
+        answers
+            .values()
+            .filter_map(|(at, ttl, answer)| Some((Arc::clone(answer), ttl.checked_sub(now - *at)?.as_secs())))
+            .collect()
     }
 }
 
@@ -55,8 +68,8 @@ mod tests {
     fn distinct_unexpired_answers_count_up_to_the_size_of_the_cache() {
         let usage = CacheUsage::default();
         let entries_after = |queries: std::ops::Range<u64>, ttl| {
-            queries.for_each(|query| usage.record(query, ttl));
-            (usage.sweep() * CACHE_LEN_MAX as f64).round() as u64
+            queries.for_each(|query| usage.record(query, ttl, Answer::default));
+            usage.sweep() as u64
         };
         assert_eq!(entries_after(0..9, Duration::ZERO), 0);
         assert_eq!([0..2, 1..3].map(|queries| entries_after(queries, Duration::MAX)), [2, 3]);

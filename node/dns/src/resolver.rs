@@ -12,6 +12,7 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use crate::answer_cache::AnswerCache;
 use crate::message::Reply;
 use crate::policy::Policy;
+use crate::query_log::lock;
 use crate::upstream::{Stub, Upstreams};
 use crate::zone::{Answer, Found, Zone};
 
@@ -75,6 +76,23 @@ impl Resolver {
         held.take_if(|(former, _)| !Arc::ptr_eq(former, &servers));
         let new = || (Arc::clone(&servers), Arc::new(Upstreams::new(&servers, &self.stubs)));
         Arc::clone(&held.get_or_insert_with(new).1)
+    }
+
+    /// The resolver of one namespace, or those of all.
+    pub(crate) fn children(&self, namespace: Option<&str>) -> Vec<Arc<Self>> {
+        let is_wanted = |child: &Arc<Self>| namespace.is_none_or(|namespace| child.namespace == namespace);
+        lock(&self.children).iter().filter_map(Weak::upgrade).filter(is_wanted).collect()
+    }
+
+    /// The caches of external names, if they are in use.
+    pub(crate) fn caches(&self) -> Option<Arc<Upstreams>> {
+        let (servers, upstreams) = lock(&self.upstreams).clone()?;
+        Arc::ptr_eq(&servers, &lock(&self.servers)).then_some(upstreams)
+    }
+
+    /// Empties the caches of external names. Responses that are under way go to the old ones.
+    pub(crate) fn flush(&self) {
+        let _dropped_unlocked = lock(&self.upstreams).take();
     }
 
     /// The zone's version, and the answers cached for it.

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::process::ExitCode;
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::net::unix::pipe;
@@ -19,7 +19,7 @@ use crate::process::{Input, NAME, Start};
 use crate::resolver::Resolver;
 use crate::zone::Zone;
 use crate::zone_file::ZoneFile;
-use crate::{Change, Options, PORT, PodLink, handover};
+use crate::{Change, Options, PORT, PodLink, control, handover, health};
 
 /// The interval for retrying failed interfaces, rereading `resolv.conf` and reporting pressure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -73,6 +73,9 @@ async fn run() -> io::Result<()> {
         options.pin_dir.as_deref().and_then(|dir| Policy::open(dir, options.fqdn_ttl_min_s)).map(Arc::new);
     let resolver = Arc::new(resolver);
     let links = Links::new(options.addresses.clone(), Arc::clone(&resolver), inheritance.sockets);
+    if let Err(error) = control::start(&options.dir, Arc::clone(&links.logs), Arc::clone(&resolver)) {
+        tracing::warn!(%error, "failed to open the stats socket; DNS metrics are unavailable");
+    }
     let mut server = Server { options, zone: Arc::clone(&zone), resolver, wanted, links, upstreams: Vec::new() };
     let snapshot: Vec<Change> = serde_json::from_slice(&{ inheritance.zone }).unwrap_or_else(|_| file.load());
     snapshot.into_iter().for_each(|change| server.apply(change));
@@ -149,6 +152,8 @@ impl Server {
 
     fn check(&mut self) {
         self.read_upstreams();
+        health::check(self.upstreams.iter().map(|ip| (*ip, PORT).into()), &self.options.stubs);
+        self.links.logs.sweep(Instant::now());
         self.resolver.policy.iter().for_each(|policy| policy.sweep());
         self.links.sync(&self.wanted);
     }

@@ -8,17 +8,19 @@ use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, RecordType};
+use hickory_resolver::Resolver;
 use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig, ResolverOpts};
 use hickory_resolver::lookup::Lookup;
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError, NoRecords};
-use hickory_resolver::{Resolver, TokioResolver};
 use serde::{Deserialize, Serialize};
 use skep_fair::{FairPool, PoolLimits};
 use skep_https::within_file_limit;
 
+use crate::health::CountingProvider;
 use crate::message::Reply;
 use crate::pressure::CacheUsage;
+use crate::query_log::describe;
+use crate::{metrics, report};
 
 /// The timeout for all attempts together. Clients wait for 5 s.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -65,7 +67,7 @@ struct Group {
     /// The servers, as text.
     id: String,
     /// `None` without servers.
-    resolver: Option<TokioResolver>,
+    resolver: Option<Resolver<CountingProvider>>,
     /// Whether the last query got no response.
     is_broken: Arc<AtomicBool>,
     usage: CacheUsage,
@@ -80,7 +82,26 @@ impl Upstreams {
     }
 
     pub(crate) fn pressure(&self) -> f64 {
-        self.stubs.iter().map(|(_, group)| group.usage.sweep()).fold(self.default.usage.sweep(), f64::max)
+        self.sweep().max().unwrap_or(0) as f64 / CACHE_LEN_MAX as f64
+    }
+
+    /// Forgets the expired answers, and returns the number of others in each cache.
+    pub(crate) fn sweep(&self) -> impl Iterator<Item = usize> {
+        self.usages().map(CacheUsage::sweep)
+    }
+
+    /// The cached answers, as rows of a namespace.
+    pub(crate) fn list(&self, namespace: &str, len_max: usize) -> Vec<report::Cached> {
+        let row = |(answer, ttl_s)| report::Cached {
+            namespace: namespace.to_owned(),
+            ttl_s,
+            answer: Arc::unwrap_or_clone(answer),
+        };
+        self.usages().flat_map(CacheUsage::list).take(len_max).map(row).collect()
+    }
+
+    fn usages(&self) -> impl Iterator<Item = &CacheUsage> {
+        self.stubs.iter().map(|(_, group)| &group.usage).chain([&self.default.usage])
     }
 
     /// Asks the servers of a name, or the cache. If they do not answer, the code is `ServFail`.
@@ -90,7 +111,8 @@ impl Upstreams {
         let reply = group.lookup(namespace, name, kind).await;
         if let Some(ttl_s) = reply.answers.iter().chain(&reply.authorities).map(|record| record.ttl).min() {
             let ttl_max = if reply.answers.is_empty() { NEGATIVE_TTL_MAX } else { TTL_MAX };
-            group.usage.record((name, kind), ttl_max.min(Duration::from_secs(ttl_s.into())));
+            let answer = || describe(name, kind, reply.code.into(), &reply.answers);
+            group.usage.record((name, kind), ttl_max.min(Duration::from_secs(ttl_s.into())), answer);
         }
         // Some servers fail for record types that they do not know. A client would treat that as a
         // failure of the whole name, and musl waits for 5 s.
@@ -117,7 +139,7 @@ impl Group {
         let servers: Vec<NameServerConfig> = servers.iter().map(name_server).collect();
         let build = |servers| {
             let config = ResolverConfig::from_name_servers(servers);
-            let builder = Resolver::builder_with_config(config, TokioRuntimeProvider::default());
+            let builder = Resolver::builder_with_config(config, CountingProvider::default());
             builder.with_options(options).build().inspect_err(|error| {
                 tracing::error!(%error, "failed to create a resolver; external names cannot be resolved");
             })
@@ -134,10 +156,13 @@ impl Group {
         let mut lookup = Box::pin(async move { resolver.lookup(name, kind).await });
         // A cached answer needs no permit.
         if let Poll::Ready(found) = std::future::poll_fn(|context| Poll::Ready(lookup.as_mut().poll(context))).await {
+            metrics::count(&metrics::CACHE_HITS);
             return reply(found);
         }
+        metrics::count(&metrics::CACHE_MISSES);
         let tenant = format!("{namespace} {}", self.id);
         let Ok(Ok(permit)) = tokio::time::timeout(TIMEOUT_BROKEN, QUERIES.acquire(&tenant)).await else {
+            metrics::count(&metrics::REJECTS);
             return Reply::empty(ResponseCode::ServFail);
         };
         // A task of its own: a late answer still shows that the servers work, and gets into the

@@ -136,7 +136,12 @@ impl Node {
             pin_dir: None,
             fqdn_ttl_min_s: 60,
         };
-        let links = vec![PodLink { name: "pod".to_owned(), namespace: "shop".to_owned(), search: Vec::new() }];
+        let links = vec![PodLink {
+            name: "pod".to_owned(),
+            namespace: "shop".to_owned(),
+            pod: "client".to_owned(),
+            search: Vec::new(),
+        }];
         self.runtime.block_on(Process::start(options, links)).unwrap()
     }
 

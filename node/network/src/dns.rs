@@ -16,6 +16,7 @@ use skep_cni::{Attachment, Network, add_loopback_address, remove_loopback_addres
 use skep_dns::{Change, PodLink, Process};
 use skep_netstream::Replica;
 use skep_supervisor::Tasks;
+use skep_telemetry::Component;
 use tokio_stream::wrappers::WatchStream;
 
 use crate::options::{Options, parse_domain};
@@ -24,6 +25,11 @@ use crate::quarantine::Quarantine;
 /// The directory of the DNS server, which holds its copy of the zone.
 fn dns_dir(state_dir: &Path) -> PathBuf {
     state_dir.join("dns")
+}
+
+/// The directory of the node's DNS server, if it runs one.
+pub(crate) fn server_dir(options: &Options) -> Option<PathBuf> {
+    (!options.dns_addresses.is_empty()).then(|| dns_dir(&options.state_dir))
 }
 
 /// Ends the DNS server of the node with this state directory, if one is running.
@@ -72,6 +78,12 @@ pub(crate) fn start(
         pin_dir: Some(options.pin_dir()),
         fqdn_ttl_min_s: options.fqdn_ttl_min_s,
     };
+    let (dir, running) = (server.dir.clone(), Arc::downgrade(&network));
+    Component::Node.registry().add_source(move |text| {
+        if running.strong_count() > 0 {
+            skep_dns::write_metrics(text, &dir);
+        }
+    });
     tasks.spawn("dns", move |stop| {
         let links = WatchStream::new(network.subscribe());
         let links = links.map(|attachments| attachments.iter().map(link).collect::<Vec<_>>()).boxed();
@@ -119,6 +131,6 @@ pub(crate) async fn remove_addresses(addresses: &[IpAddr]) -> Result<()> {
 }
 
 fn link(attachment: &Attachment) -> PodLink {
-    let namespace = attachment.pod_namespace.clone();
-    PodLink { name: attachment.host_ifname.clone(), namespace, search: attachment.search.clone() }
+    let (namespace, pod) = (attachment.pod_namespace.clone(), attachment.pod_name.clone());
+    PodLink { name: attachment.host_ifname.clone(), namespace, pod, search: attachment.search.clone() }
 }

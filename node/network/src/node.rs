@@ -104,6 +104,7 @@ impl NodeNetwork {
             [Arc::clone(&self.programming), Arc::clone(&self.policy_timing)],
             &[tables, links, policy_tables, uplinks],
         )
+        .with_dns(dns::server_dir(&self.options))
         .with_bgp(Arc::clone(&self.peers) as _)
         .with_wireguard(self.wireguard.clone());
         self.inspect = Some(inspect.clone());

@@ -13,6 +13,7 @@
 #![forbid(unsafe_code)]
 
 mod client;
+mod dns;
 mod encryption;
 mod explain;
 mod export;
@@ -40,6 +41,7 @@ pub use lookup::{Lookups, Resolution, TraceRoute};
 pub use nouns::{Query, delete_connections, get};
 pub use service::{Bgp, InspectService};
 pub use skep_bpf::{CapturedPacket, Inspector, SNAP_LEN_MAX, Surroundings, pin_dir};
+pub use skep_dns::report as dns_report;
 pub use skep_tables::Difference;
 pub use timing::Timing;
 pub use verify::Verify;

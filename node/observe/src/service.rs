@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -47,6 +48,7 @@ pub struct InspectService {
     lookups: SharedLookups,
     watchers: FlowWatchers,
     bgp: Option<Arc<dyn Bgp>>,
+    dns_dir: Option<PathBuf>,
     wireguard: Option<Arc<WireGuard>>,
     /// One search for connections at a time, because tenants can cause them.
     observing: Arc<Mutex<()>>,
@@ -85,6 +87,7 @@ impl InspectService {
             lookups: SharedLookups::default(),
             watchers,
             bgp: None,
+            dns_dir: None,
             wireguard: None,
             observing: Arc::default(),
         }
@@ -99,6 +102,16 @@ impl InspectService {
     #[must_use]
     pub fn with_bgp(self, bgp: Arc<dyn Bgp>) -> Self {
         Self { bgp: Some(bgp), ..self }
+    }
+
+    /// Also shows the DNS server that uses this directory, if the node runs one.
+    #[must_use]
+    pub fn with_dns(self, dns_dir: Option<PathBuf>) -> Self {
+        Self { dns_dir, ..self }
+    }
+
+    pub(crate) async fn flush_dns(&self, query: &Query) -> Result<String, Status> {
+        crate::dns::ask(self.dns_dir.clone(), skep_dns::Verb::Flush, query).await
     }
 
     /// Also shows the peers of WireGuard, if the node uses it.
@@ -279,6 +292,9 @@ impl InspectService {
             "verify" => return Ok(json(&self.differences().await?).unwrap_or_default()),
             _ => {}
         }
+        if let Some(verb) = crate::dns::verb(noun, &query) {
+            return crate::dns::ask(self.dns_dir.clone(), verb, &query).await;
+        }
         let name = noun.to_owned();
         let found = self.read(move |kernel| nouns::get(kernel, &name, &query, true)).await?;
         found.ok_or_else(|| {
@@ -422,6 +438,11 @@ impl Inspect for InspectService {
     async fn repair(&self, _: Request<v1::RepairRequest>) -> Result<Response<v1::VerifyReply>, Status> {
         let differences = InspectService::repair(self).await?;
         Ok(Response::new(v1::VerifyReply { differences }))
+    }
+
+    async fn flush_dns(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetReply>, Status> {
+        let json = InspectService::flush_dns(self, &request.into_inner().query.into_iter().collect()).await?;
+        Ok(Response::new(v1::GetReply { json }))
     }
 
     type DebugStream = ReceiverStream<Result<v1::DebugLine, Status>>;

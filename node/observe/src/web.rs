@@ -5,7 +5,7 @@ use axum::body::Body;
 use axum::extract::{Path, Query as Parameters, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
 use futures::{Stream, StreamExt as _};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
@@ -27,7 +27,7 @@ pub fn routes(service: InspectService) -> Router {
     Router::new()
         .route("/skep/net/{noun}", get(answer))
         .route("/skep/net/flows", get(flows))
-        .with_state(service)
+        .route("/skep/net/dns-flush", post(flush_dns)).with_state(service)
         .merge::<Router>(tenants)
 }
 
@@ -38,6 +38,10 @@ async fn answer(
 ) -> Result<Response, Rejection> {
     let text = service.get(&noun, query).await.map_err(rejection)?;
     Ok(([(header::CONTENT_TYPE, "application/json")], text).into_response())
+}
+
+async fn flush_dns(State(service): State<InspectService>, Parameters(query): Parameters<Query>) -> Result<String, Rejection> {
+service.flush_dns(&query).await.map_err(rejection)
 }
 
 async fn flows(

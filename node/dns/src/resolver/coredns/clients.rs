@@ -54,7 +54,7 @@ async fn compare() {
     resolver.set_upstreams(&[outside.address]);
     let sockets = Sockets::open("lo", [127, 0, 0, 1].into()).unwrap();
     let search = SEARCH.map(|domain| domain.parse().unwrap()).into();
-    tokio::spawn(serve(Arc::new(sockets), Arc::new(resolver), search, CancellationToken::new()));
+    tokio::spawn(serve(Arc::new(sockets), Arc::new(resolver), search, Arc::default(), CancellationToken::new()));
     let expected = expected("clients.txt", include_str!("client-differences.txt"));
     assert_same(ask_all(root.path(), &clients).await, &expected);
 }
