@@ -5,7 +5,6 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress};
-use kube::ResourceExt as _;
 use skep_httproute::Match;
 use skep_ingress_annotations::{Annotations, ExternalAuth, Verdict, is_pattern};
 
@@ -17,9 +16,9 @@ type Doubt = Option<(Verdict, String)>;
 pub(super) struct Hosts<'a>(HashMap<&'a str, Vec<&'a Ingress>>);
 
 impl<'a> Hosts<'a> {
-    pub(super) fn of(all: &'a [Ingress]) -> Self {
+    pub(super) fn of(all: impl Iterator<Item = &'a Ingress>) -> Self {
         let (mut hosts, mut all) = (HashMap::<_, Vec<_>>::new(), Vec::from_iter(all));
-        all.sort_by_key(|ingress| ingress.creation_timestamp());
+        all.sort_by_key(|&ingress| &ingress.metadata.creation_timestamp);
         for ingress in all {
             let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
             for host in rules.filter_map(|rule| rule.host.as_deref()).filter(|host| !host.is_empty()) {
@@ -33,10 +32,12 @@ impl<'a> Hosts<'a> {
     pub(super) fn judge(&self, host: &str, namespace: Option<&str>) -> Doubt {
         let wildcard = format!("*.{}", host.split_once('.').unwrap_or_default().1);
         let lists = [wildcard.as_str(), host].into_iter().filter_map(|name| self.0.get(name));
-        let (users, own) = (lists.min_by_key(|users| users[0].creation_timestamp())?, namespace?);
-        let owner = users[0].namespace().filter(|owner| owner != own)?;
+        let (users, own) = (lists.min_by_key(|&users| &users[0].metadata.creation_timestamp)?, namespace?);
+        let owner = users[0].metadata.namespace.clone().filter(|owner| owner != own)?;
         let owned = users.iter().filter(|user| user.metadata.namespace.as_ref() == Some(&owner));
-        let mut guests = owned.filter_map(|user| user.annotations().get(SHARED_WITH)).flat_map(|list| list.split(','));
+        let mut guests = owned
+            .filter_map(|user| super::annotations(&user.metadata).get(SHARED_WITH))
+            .flat_map(|list| list.split(','));
         let why = format!("the namespace {owner} has this host first; its Ingress needs {SHARED_WITH}: {own}");
         (!guests.any(|guest| ["*", own].contains(&guest.trim()))).then_some((Verdict::Refused, why))
     }

@@ -1,4 +1,4 @@
-//! The Services in the checked files.
+//! The Services that backends refer to.
 
 use std::collections::HashMap;
 
@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::networking::v1::IngressBackend;
 
 /// By namespace and name.
-pub(super) struct Services<'a>(HashMap<(Option<&'a str>, &'a str), &'a ServiceSpec>);
+pub(super) struct Services<'a>(pub(super) HashMap<(Option<&'a str>, &'a str), &'a ServiceSpec>);
 
 impl<'a> Services<'a> {
     pub(super) fn of(all: &'a [Service]) -> Self {
@@ -16,7 +16,7 @@ impl<'a> Services<'a> {
         Self(all.iter().filter_map(entry).collect())
     }
 
-    /// Says why a backend cannot be served. A Service that is not in the files passes.
+    /// Says why a backend cannot be served. An unknown Service passes.
     pub(super) fn check(&self, backend: &IngressBackend, namespace: Option<&str>) -> Result<(), String> {
         let service = backend.service.as_ref().ok_or("the backend must be a Service")?;
         let (name, wanted) = (service.name.as_str(), service.port.clone().unwrap_or_default());

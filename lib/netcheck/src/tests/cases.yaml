@@ -1,0 +1,136 @@
+cluster:
+- {kind: Namespace, metadata: {name: shop, labels: {kubernetes.io/metadata.name: shop, team: sales}}}
+- {kind: Namespace, metadata: {name: kube-system, labels: {kubernetes.io/metadata.name: kube-system}}}
+- {kind: Node, metadata: {name: worker, labels: {role: edge}}}
+- {kind: Secret, metadata: {namespace: shop, name: tls}}
+- {kind: IngressClass, metadata: {name: skep}, spec: {controller: skep.io/gateway-controller}}
+- {kind: IngressClass, metadata: {name: other}, spec: {controller: example.com/other}}
+- {kind: Service, metadata: {namespace: kube-system, name: kube-dns}, spec: {clusterIP: 10.96.0.10, ports: [{port: 53}]}}
+
+# Every case has the first three, unless it sets them to null.
+base:
+  Service:
+    metadata: &meta {namespace: shop, name: NAME, labels: {app: NAME, tier: web}}
+    spec: {selector: {app: NAME, tier: web}, ports: [{port: 80, targetPort: 8080}]}
+  Pod:
+    metadata: *meta
+    spec:
+      nodeName: worker
+      containers: [{name: main, ports: [{name: http, containerPort: 8080}], readinessProbe: {httpGet: {path: /ok, port: 8081}}}]
+    status: {podIPs: [{ip: 10.42.0.2}], conditions: [{type: Ready, status: "True"}]}
+  EndpointSlice: {metadata: {namespace: shop, labels: {kubernetes.io/service-name: NAME}}, endpoints: [{}], ports: [{}]}
+  Deployment: {metadata: *meta, spec: {replicas: 1, template: {metadata: *meta}}}
+  StatefulSet: {metadata: *meta, spec: {replicas: 0, template: {metadata: *meta}}}
+  CronJob: {metadata: *meta, spec: {jobTemplate: {spec: {template: {metadata: *meta}}}}}
+  Ingress:
+    metadata: *meta
+    spec:
+      ingressClassName: skep
+      rules: [{host: NAME.test, http: &http {paths: [{path: /, pathType: Prefix, backend: {service: {name: NAME, port: {number: 80}}}}]}}]
+  NetworkPolicy: {metadata: *meta, spec: {podSelector: &own {matchLabels: {app: NAME}}, policyTypes: [Ingress]}}
+  ClusterNetworkPolicy: {metadata: {name: NAME}, spec: {tier: Admin, priority: 1, subject: {pods: {namespaceSelector: {}, podSelector: *own}}}}
+  NodeNetworkPolicy: {metadata: {name: NAME}, spec: {tier: Admin, priority: 1, subject: {nodes: {matchLabels: {role: edge}}}}}
+
+healthy:
+  public: {Service: {spec: {type: LoadBalancer, externalIPs: [192.0.2.1], clusterIPs: [10.96.0.7]}}, Ingress: {spec: {tls: [{secretName: tls}]}}}
+  canary:
+    Ingress: {metadata: {annotations: {nginx.ingress.kubernetes.io/canary: "true"}}, spec: {rules: [{host: public.test, http: *http}]}}
+  foreign: {Ingress: {metadata: &snippet {annotations: {nginx.ingress.kubernetes.io/server-snippet: "deny all;"}}, spec: {ingressClassName: other}}}
+  idle: {Pod: null, EndpointSlice: {endpoints: null, ports: null}, Deployment: {spec: {replicas: 0}}, Ingress: {}, NetworkPolicy: {}}
+  idle-member: {Pod: null, StatefulSet: {}, Service: {spec: {selector: {statefulset.kubernetes.io/pod-name: NAME-0}}}}
+  nightly: {Pod: null, CronJob: {}, NetworkPolicy: {}}
+  recreating: {Pod: {metadata: {deletionTimestamp: &recent "2026-01-01T11:59:55Z"}}, Deployment: {}}
+  starting: {Pod: {status: {conditions: [], containerStatuses: [{name: main, state: {running: {startedAt: *recent}}}]}}}
+  one-of-two: {Service: null, Pod: {metadata: {labels: {app: public}}, status: {conditions: []}}}
+  peers: {Service: {spec: {clusterIP: None, publishNotReadyAddresses: true, ports: [{port: 1}]}}, Pod: {status: {conditions: []}}}
+  alias: {Service: {spec: {type: ExternalName, externalName: public.shop.svc.cluster.local}}, Pod: null}
+  manual: {Service: {spec: {selector: null}}, Pod: null}
+  undeclared: {Pod: {spec: {containers: [{name: main}, {name: sidecar, ports: [{containerPort: 9090}]}]}}}
+  probed: {Service: {spec: {ports: [{port: 8081}]}}}
+  default-deny: {NetworkPolicy: {spec: {policyTypes: [Ingress, Egress]}}}
+  restricted:
+    NetworkPolicy:
+      spec:
+        policyTypes: [Ingress, Egress]
+        ingress: [{ports: [{port: http}, {port: 80}], from: [{podSelector: *own}, {podSelector: {matchLabels: {client: "true"}}}]}]
+        egress:
+        - to: [&dns {namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: kube-system}}, podSelector: {matchLabels: {k8s-app: kube-dns}}}]
+          ports: [{port: dns, protocol: UDP}]
+  dns-by-admin:
+    NetworkPolicy: &without-dns {spec: {policyTypes: [Egress], egress: [{to: [{podSelector: *own}]}]}}
+    ClusterNetworkPolicy: {spec: {egress: [{action: Accept, to: [{pods: *dns}]}, {action: Deny, to: [{namespaces: {}}]}]}}
+  firewall: {NodeNetworkPolicy: {spec: {ingress: [{action: Accept, from: [{nodes: {}}]}, {action: Deny, from: [{networks: [0.0.0.0/0]}]}]}}}
+
+mistakes:
+  typo:
+    Service: {spec: {selector: {app: tpyo}}}
+    EndpointSlice: null
+    Ingress: {}
+    expect: {Error Service SelectorMatchesNothing: "pod typo, has app=typo: change app=tpyo to app=typo", Error Ingress NoEndpoints: Service typo}
+  key:
+    Service: {spec: {selector: {app: null, ap: NAME}}}
+    expect: {Error Service SelectorMatchesNothing: change ap=key to app=key}
+  extra:
+    Service: {spec: {selector: {version: v2}}}
+    expect: {Error Service SelectorMatchesNothing: "pod extra, has no label version"}
+  quota:
+    Pod: null
+    Deployment: {status: {conditions: [{type: ReplicaFailure, message: exceeded quota}]}}
+    expect: {Error Service NoPods: exceeded quota}
+  evicted: {Pod: {status: {phase: Failed}}, expect: {Error Service NoPods: have finished}}
+  probe:
+    Pod: {status: {conditions: [], containerStatuses: [{name: main, state: {running: {startedAt: "2026-01-01T11:59:00Z"}}}]}}
+    expect: {Error Service ProbeFails: "in probe, container main fails its readiness probe (GET /ok on port 8081)"}
+  image:
+    Pod: {status: {conditions: [], containerStatuses: [{name: main, state: {waiting: {reason: ImagePullBackOff}}}]}}
+    expect: {Error Service ContainerFails: ImagePullBackOff}
+  pending:
+    Pod: {spec: {nodeName: null}, status: {conditions: [{type: PodScheduled, message: Insufficient cpu}]}}
+    expect: {Error Service PodsNotScheduled: Insufficient cpu}
+  gate: {Pod: {status: {conditions: [{type: Ready, message: readiness gate}]}}, expect: {Error Service PodsNotReady: readiness gate}}
+  named: {Service: {spec: {ports: [{port: 80, targetPort: web}]}}, expect: {Error Service NamedPortNotFound: 8080/TCP (http)}}
+  target: {Service: {spec: {ports: [{port: 80}]}}, expect: {Warning Service TargetPortNotDeclared: set targetPort to 8080}}
+  udp: {Service: {spec: {ports: [{port: 8080, protocol: UDP}]}}, expect: {Warning Service ProtocolMismatch: set protocol to TCP}}
+  family: {Service: {spec: {ipFamilies: [IPv6]}}, expect: {Error Service IPFamilyMismatch: IPv6}}
+  stale: {EndpointSlice: null, expect: {Error Service NoEndpoints: pod stale is ready}}
+  empty: {Service: {spec: {selector: null}}, EndpointSlice: null, expect: {Error Service NoEndpoints: no selector}}
+  slice: {Service: {spec: {selector: null}}, EndpointSlice: {ports: [{name: sql}]}, expect: {Error Service EndpointPortMismatch: sql}}
+  balancer: {Service: {spec: {type: LoadBalancer}}, expect: {Error Service NoLoadBalancerAddress: LoadBalancerIPPool}}
+  taken: {Service: {spec: {externalIPs: [192.0.2.1]}}, expect: {Error Service AddressConflict: shop/public}}
+  address: {Service: {spec: {type: ExternalName, externalName: 192.0.2.9}}, expect: {Error Service InvalidExternalName: 192.0.2.9}}
+  dangling: {Service: {spec: {type: ExternalName, externalName: gone.shop.svc.cluster.local}}, expect: {Error Service ServiceNotFound: shop/gone}}
+  backend: {Service: null, Ingress: {}, expect: {Error Ingress ServiceNotFound: Service backend}}
+  backend-port: {Service: {spec: {ports: [{port: 8080}]}}, Ingress: {}, expect: {Error Ingress FieldRefused: no such TCP port}}
+  class: {Ingress: {spec: {ingressClassName: nginx}}, expect: {Error Ingress IngressClassNotFound: "(skep, other)"}}
+  secret: {Ingress: {spec: {tls: [{secretName: tsl}]}}, expect: {Error Ingress SecretNotFound: tsl}}
+  snippet: {Ingress: {metadata: *snippet}, expect: {Error Ingress FieldRefused: server-snippet}}
+  path: {Ingress: {spec: {rules: [{host: public.test, http: *http}]}}, expect: {Error Ingress PathConflict: shop/public}}
+  subject:
+    NetworkPolicy: {spec: {podSelector: {matchLabels: {app: subjct}}}}
+    expect: {Error NetworkPolicy SelectorMatchesNothing: to app=subject}
+  peer:
+    NetworkPolicy: {spec: {ingress: [{from: [{namespaceSelector: {matchLabels: {name: shop}}}]}]}}
+    expect: {Warning NetworkPolicy PeerMatchesNothing: has kubernetes.io/metadata.name=shop}
+  types: {NetworkPolicy: {spec: {egress: [{}]}}, expect: {Error NetworkPolicy RulesIgnored: add Egress}}
+  service-port:
+    NetworkPolicy: {spec: {ingress: [{ports: [{port: 80}]}]}}
+    expect: {Error NetworkPolicy ServicePortInPolicy: to 8080, Warning Service BlockedByPolicy: 8080/TCP}
+  policy-port:
+    NetworkPolicy: {spec: {ingress: [{ports: [{port: http}, {port: metrics}]}]}}
+    expect: {Error NetworkPolicy NamedPortNotFound: named metrics}
+  dns: {NetworkPolicy: *without-dns, expect: {Warning NetworkPolicy DNSBlocked: pod dns}}
+  virtual:
+    NetworkPolicy: {spec: {policyTypes: [Egress], egress: [{to: [{ipBlock: {cidr: 10.96.0.7/32}}]}]}}
+    expect: {Warning NetworkPolicy ClusterIPInPolicy: shop/public}
+  host: {Pod: {spec: {hostNetwork: true}}, NetworkPolicy: {}, expect: {Warning NetworkPolicy HostNetwork: pod host}}
+  audit: {NetworkPolicy: {metadata: {annotations: {network.skep.io/audit: "yes"}}}, expect: {Error NetworkPolicy InvalidField: true or false}}
+  order:
+    ClusterNetworkPolicy:
+      spec: {ingress: [{action: Deny, from: [{namespaces: {}}]}, {action: Accept, from: [{namespaces: {matchLabels: {team: sales}}}]}]}
+    expect: {Error ClusterNetworkPolicy RuleShadowed: "spec.ingress[1] is never reached"}
+  domain:
+    ClusterNetworkPolicy: {spec: {egress: [{action: Accept, to: [{domainNames: [example.com]}]}, {action: Deny, to: [{networks: [0.0.0.0/0]}]}]}}
+    expect: {Warning ClusterNetworkPolicy DNSBlocked: pod domain}
+  nodes:
+    NodeNetworkPolicy: {spec: {subject: {nodes: {matchLabels: {role: egde}}}}}
+    expect: {Error NodeNetworkPolicy SelectorMatchesNothing: to role=edge}
