@@ -13,6 +13,7 @@ pub(crate) mod install;
 mod interfaces;
 mod machine;
 mod plan;
+mod plugin;
 pub(crate) mod restart;
 pub(crate) mod status;
 pub(crate) mod uninstall;

@@ -1,10 +1,11 @@
 //! The `skep` command. When invoked as `skep-cni`, it acts as the CNI plugin, as `skep-dns` as the
-//! node's DNS server, and as `skep-proxy` as the ingress proxy.
+//! node's DNS server, as `skep-proxy` as the ingress proxy, and as `kubectl-skep` as a plugin.
 
 mod admin;
 mod bench;
 mod certificate;
 mod clean;
+mod completion;
 mod config;
 mod health;
 mod host;
@@ -15,6 +16,7 @@ mod manual;
 mod net;
 mod node;
 mod pause;
+mod plugin;
 mod scheduler;
 mod server;
 mod settings;
@@ -27,7 +29,7 @@ mod uplink;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{Parser, Subcommand};
 
 /// The allocator for the whole process, including C++. Writes spent a third of their time in
 /// glibc's allocator, which also returned little memory to the kernel.
@@ -98,7 +100,8 @@ enum Verb {
     Bench(skep_lab_args::Args),
     /// Clean up after a node that was killed on this machine.
     Clean(clean::Args),
-    /// Print a completion script, e.g. `skep completion bash`.
+    /// Print a completion script, e.g. `source <(skep completion bash)`. Bash, fish and zsh also
+    /// complete the names of objects.
     Completion {
         /// The shell.
         shell: clap_complete::Shell,
@@ -124,7 +127,12 @@ fn main() -> ExitCode {
         // SAFETY: no thread has been started.
         unsafe { std::env::remove_var("KUBECONFIG") };
     }
-    let outcome = config::expand(std::env::args_os().collect()).and_then(|words| run(Args::parse_from(words).verb));
+    let words = plugin::expand(std::env::args_os().collect());
+    if words.get(1).is_some_and(|verb| verb == completion::VERB) {
+        completion::run(&words[2..]);
+        return ExitCode::SUCCESS;
+    }
+    let outcome = config::expand(words).and_then(|words| run(Args::parse_from(words).verb));
     outcome.unwrap_or_else(|error| {
         eprintln!("skep: {}", describe(&error));
         ExitCode::FAILURE
@@ -157,7 +165,7 @@ fn run(verb: Verb) -> anyhow::Result<ExitCode> {
         Verb::Bench(_) => bench::run(),
         Verb::Clean(args) => clean::run(&args),
         Verb::Completion { shell } => {
-            clap_complete::generate(shell, &mut Args::command(), "skep", &mut std::io::stdout());
+            completion::print_script(shell);
             Ok(ExitCode::SUCCESS)
         }
     }

@@ -18,7 +18,7 @@ nothing: "skep install" makes the machine a server or a node.
 
 %install
 cp -a %{_topdir}/files/. %{buildroot}
-find %{buildroot} -type f -printf '/%%P\n' >%{_topdir}/list
+find %{buildroot} ! -type d -printf '/%%P\n' >%{_topdir}/list
 
 %files -f %{_topdir}/list
 %dir /usr/share/doc/skep

@@ -227,6 +227,9 @@ impl<'a> Packer<'a> {
         shell::run(
             Command::new("cp").args(["--archive", "--link"]).arg(self.work.path().join("common/.")).arg(prefix),
         )?;
+        for link in ["kubectl-skep", "kubectl_complete-skep"] {
+            std::os::unix::fs::symlink("skep", prefix.join("bin").join(link))?;
+        }
         for (shell, debian, local) in COMPLETIONS {
             let script = read(self.arch.command(&self.skep()).args(["completion", shell]))?;
             put(&prefix.join("share").join(if is_debian { debian } else { local }), script, 0o644)?;

@@ -140,6 +140,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     } else {
         plan.add(format!("copy this binary to {BINARY}"), || write(BINARY, open(OWN_BINARY)?, 0o755));
     }
+    super::plugin::plan_install(&mut plan);
     for (from, to) in &images {
         plan.add(format!("copy {} to {}", from.display(), to.display()), move || write(to, open(from)?, 0o600));
     }

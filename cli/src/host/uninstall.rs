@@ -60,6 +60,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
                 .push("The external container runtime keeps its pods. To remove them: crictl rmp --all --force".into());
         }
     }
+    super::plugin::plan_uninstall(&mut plan);
     interfaces::plan_uninstall(&mut plan);
     firewall::plan_close(&mut plan)?;
     for dir in machine.state_dirs() {
