@@ -379,6 +379,9 @@ pub(crate) struct Node {
     /// generic=10m].
     #[arg(long, value_name = "STATE=DURATION,...", value_parser = conntrack_timeouts)]
     pub(crate) conntrack_timeouts: Option<skep_noded::Timeouts>,
+    /// Do not count the bytes of connections for `skep net traffic`, metrics and the dashboard.
+    #[arg(long)]
+    pub(crate) no_traffic_accounting: bool,
     /// Sizes of eBPF maps, e.g. AFFINITY=100000. Existing maps keep theirs until a reboot.
     #[arg(long, value_name = "MAP=ENTRIES,...")]
     pub(crate) bpf_map_sizes: Option<skep_noded::MapSizes>,
@@ -600,6 +603,7 @@ impl Node {
             traces: None,
             xdp: self.xdp,
             conntrack_max: self.conntrack_max,
+            traffic_accounting: !self.no_traffic_accounting,
             conntrack_timeouts: self.conntrack_timeouts.unwrap_or_default(),
             map_sizes: self.bpf_map_sizes.unwrap_or_default(),
             snat_ports: self.snat_port_range.clone(),

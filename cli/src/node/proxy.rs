@@ -39,6 +39,7 @@ pub(super) async fn run(args: &super::Args) -> Result<()> {
         links,
         xdp: args.node.xdp,
         conntrack_max: args.node.conntrack_max,
+        traffic_accounting: !args.node.no_traffic_accounting,
         conntrack_timeouts: args.node.conntrack_timeouts.unwrap_or_default(),
         map_sizes: args.node.bpf_map_sizes.unwrap_or_default(),
         snat_ports: args.node.snat_port_range.clone(),

@@ -24,8 +24,8 @@ use std::time::{Duration, Instant};
 use nix::fcntl::Flock;
 use skep_abi::{
     ABI_VERSION, BACKENDS, Backend, CONFIG_CUSTOM_ROUTING, CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_ENCRYPTED,
-    CONFIG_FOREIGN, CONFIG_MASQUERADE, CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, CONNTRACK, Config, CtRow, EP_EGRESS,
-    EP_INGRESS, Ip, MAGLEV, MaglevRow, NAME_SERVICE, Name, NameKey, OVERLAY_VNI, PROTO_UDP, WRITES,
+    CONFIG_FOREIGN, CONFIG_MASQUERADE, CONFIG_METERED, CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, CONNTRACK, Config,
+    CtRow, EP_EGRESS, EP_INGRESS, Ip, MAGLEV, MaglevRow, NAME_SERVICE, Name, NameKey, OVERLAY_VNI, PROTO_UDP, WRITES,
 };
 use skep_netmodel::{Change, RemoteSpec, ServiceSpec};
 use skep_tables::{Difference, Full, Limits, Plan, Tables};
@@ -558,6 +558,7 @@ fn write_config(inspector: &Inspector, options: &Options, attach_points: &Attach
             | if options.requires_encryption { CONFIG_ENCRYPTED } else { 0 }
             | if options.has_mixed_routing { CONFIG_MIXED_ROUTING } else { 0 }
             | if options.foreign_pods { CONFIG_FOREIGN } else { 0 }
+            | if options.traffic_accounting { CONFIG_METERED } else { 0 }
             | if options.masquerade { CONFIG_MASQUERADE } else { 0 },
         abi: ABI_VERSION,
         node_port_min: *node_ports.start(),

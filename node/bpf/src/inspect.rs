@@ -30,7 +30,7 @@ use skep_abi::{
     MapSpec, Metric, NAME_ENDPOINT, NAME_SERVICE, NAMES, NODE_ADDRS, NODE_OWN, Name, NameKey, Origin, POD_NETNS,
     POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey,
     RESOLVED, ROUTE_MTU, Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, SOURCES, SVC, SVC_STATS, ServiceStats,
-    SourcePrefix, Svc, SvcKey, TURNS, Tuple, UDP_ORIGIN, UdpOriginKey, Versioned, WATCHES, WRITES,
+    SourcePrefix, Svc, SvcKey, TRAFFIC, TURNS, Tuple, UDP_ORIGIN, UdpOriginKey, Versioned, WATCHES, WRITES,
 };
 use skep_netmodel::ServiceTranslation;
 use skep_tables::{Dump, ServiceRow, decode_frontends, decode_services};
@@ -435,7 +435,9 @@ impl Inspector {
             name if name == IPCACHE.name => Some(maps.ipcache.dump()?.len()),
             name if name == BACKENDS.name => Some(self.rows_in_use(|frontend| (frontend.base, list_end(frontend)))?),
             name if name == MAGLEV.name => Some(self.rows_in_use(|frontend| (frontend.maglev, table_end(frontend)))?),
-            name if spec.kind == MapKind::LruHash || name == CAPTURE_FILTER.name => Some(self.keys(name)?.len()),
+            name if spec.kind == MapKind::LruHash || name == CAPTURE_FILTER.name || name == TRAFFIC.name => {
+                Some(self.keys(name)?.len())
+            }
             _ => None,
         };
         Ok(MapRow {

@@ -57,6 +57,7 @@ pub use loader::xdp::Xdp;
 pub use maintenance::age::{HasWrapped, Wrapping};
 pub use maintenance::domains::{DomainRecorder, ResolvedRow};
 pub use maintenance::reconnect::reconnect_udp_sockets;
+pub use maintenance::traffic::{MeteredConnection, TrafficMeter, TrafficReading};
 pub use skep_abi::{
     BackendKey, Be16, FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowWatch,
     Metric, OVERLAY_VNI, SNAP_LEN_MAX, TUNNEL_PORT, WATCHED_SERVICES_MAX, WATCHES_MAX, reason_name,

@@ -4,3 +4,4 @@ pub(crate) mod age;
 pub(crate) mod conntrack;
 pub(crate) mod domains;
 pub(crate) mod reconnect;
+pub(crate) mod traffic;

@@ -56,6 +56,7 @@ mod service_health;
 mod services;
 mod socket;
 mod stale;
+mod traffic;
 mod watches;
 
 pub use dns::stop_dns_server;

@@ -56,6 +56,9 @@ impl NodeNetwork {
         loops.start_announcements(&datapath, &network, balancers.subscribe());
         loops.start_services(&network, &reporter, balancers)?;
         loops.start_policy(&reporter)?;
+        if let Some(accounting) = self.accounting.clone() {
+            accounting.start(Some(loops.watches.replica.clone()), loops.tasks);
+        }
         if let Some(inspect) = self.inspect.clone().filter(|_| self.options.flow_export.is_on()) {
             let export = self.options.flow_export.clone();
             loops.tasks.spawn("flow-export", move |stop| export.clone().run(inspect.clone(), stop));

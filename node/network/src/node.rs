@@ -17,6 +17,8 @@ use crate::links::Links;
 use crate::policy::PolicyTables;
 use crate::services::ServiceTables;
 use crate::socket::{Socket, socket_path};
+use crate::stale::PodNamespaces;
+use crate::traffic::Accounting;
 use crate::{Options, dns, metrics, routing};
 
 const DATAPATH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,6 +37,7 @@ pub struct NodeNetwork {
     pub(crate) network: Option<Arc<Network>>,
     pub(crate) wireguard: Option<Arc<WireGuard>>,
     pub(crate) inspect: Option<InspectService>,
+    pub(crate) accounting: Option<Accounting>,
     socket: Option<Socket>,
     /// Keeps queries from being refused while their interface has no DNS server.
     dns_fallback: Option<OwnedFd>,
@@ -56,6 +59,7 @@ impl NodeNetwork {
             network: None,
             wireguard: None,
             inspect: None,
+            accounting: None,
             socket: None,
             dns_fallback: None,
         }
@@ -97,6 +101,9 @@ impl NodeNetwork {
         links.retain(&network.attachments().await)?;
         self.network = Some(Arc::clone(&network));
         self.dns_fallback = dns::reserve(&self.options).await?;
+        let (pods, names) = (PodNamespaces::Own(network.subscribe()), Arc::downgrade(&policy_tables));
+        self.accounting =
+            self.options.traffic_accounting.then(|| Accounting::new(&self.options.name, &datapath, pods, names));
         let inspect = InspectService::new(
             &self.options.name,
             &datapath,
@@ -105,6 +112,7 @@ impl NodeNetwork {
             &[tables, links, policy_tables, uplinks],
         )
         .with_dns(dns::server_dir(&self.options))
+        .with_traffic(self.accounting.as_ref().map(|it| Arc::clone(&it.traffic)))
         .with_bgp(Arc::clone(&self.peers) as _)
         .with_wireguard(self.wireguard.clone());
         self.inspect = Some(inspect.clone());
@@ -120,6 +128,7 @@ impl NodeNetwork {
         options.requires_encryption = self.options.encryption == Encryption::Required;
         options.masquerade = self.options.masquerade;
         options.xdp = self.options.xdp;
+        options.traffic_accounting = self.options.traffic_accounting;
         options.timeouts = self.options.conntrack_timeouts;
         options.sizes.connections = self.options.conntrack_max.unwrap_or(options.sizes.connections);
         options.sizes.by_name = self.options.map_sizes;

@@ -55,6 +55,8 @@ pub struct Options {
     pub xdp: Xdp,
     /// Size of the connection table; `None` to choose it by the machine's memory.
     pub conntrack_max: Option<u32>,
+    /// Whether the bytes of connections are counted.
+    pub traffic_accounting: bool,
     /// Idle timeouts of tracked connections.
     pub conntrack_timeouts: Timeouts,
     /// Sizes of new maps.

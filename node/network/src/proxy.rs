@@ -12,7 +12,7 @@ use std::future::ready;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
@@ -39,6 +39,7 @@ use crate::reporter::Reporter;
 use crate::services::{ServiceLoop, ServiceTables};
 use crate::socket::{Socket, socket_path};
 use crate::stale::PodNamespaces;
+use crate::traffic::Accounting;
 use crate::{host_ports, metrics};
 
 /// The longest name of a Node object.
@@ -60,6 +61,8 @@ pub struct ProxyOptions {
     pub xdp: Xdp,
     /// Size of the connection table; `None` to choose it by the machine's memory.
     pub conntrack_max: Option<u32>,
+    /// Whether the bytes of connections are counted.
+    pub traffic_accounting: bool,
     /// Idle timeouts of tracked connections.
     pub conntrack_timeouts: Timeouts,
     /// Sizes of new maps.
@@ -112,6 +115,7 @@ impl ProxyOptions {
         options.addresses.clone_from(&self.node_ips);
         options.foreign_pods = true;
         options.xdp = self.xdp;
+        options.traffic_accounting = self.traffic_accounting;
         options.timeouts = self.conntrack_timeouts;
         options.sizes.connections = self.conntrack_max.unwrap_or(options.sizes.connections);
         options.sizes.by_name = self.map_sizes;
@@ -146,18 +150,25 @@ async fn serve(
     let tables = Arc::new(ServiceTables::beside(Arc::clone(datapath)));
     metrics::register(options.pin_dir(), Arc::downgrade(&tables), Vec::new());
     let timing = Arc::<Timing>::default();
+    let pods = PodNamespaces::In(options.netns_dir.clone());
+    let accounting =
+        options.traffic_accounting.then(|| Accounting::new(&options.name, datapath, pods.clone(), Weak::new()));
     let inspect = InspectService::new(
         &options.name,
         datapath,
         None,
         [Arc::clone(&timing), Arc::default()],
         &[Arc::clone(&tables) as Arc<dyn Verify>, Arc::clone(&links) as _],
-    );
+    )
+    .with_traffic(accounting.as_ref().map(|it| Arc::clone(&it.traffic)));
     let socket = Socket::serve(&socket_path(&options.state_dir), None, inspect)?;
     let mut tasks = Tasks::new(stop);
     let recorder = Recorder::spawn(client.clone(), "skep-service-proxy", stop.clone());
     crate::conntrack::start(tables.datapath(), recorder, &options.name, &mut tasks);
-    crate::services::start_upkeep(&tables, PodNamespaces::In(options.netns_dir.clone()), &mut tasks);
+    crate::services::start_upkeep(&tables, pods, &mut tasks);
+    if let Some(accounting) = accounting {
+        accounting.start(None, &mut tasks);
+    }
     tasks.spawn("links", move |stop| Arc::clone(&links).run(stop));
     tracing::info!(node = options.name, "serving Services");
     let health = Arc::<ProxyHealth>::default();
@@ -234,6 +245,7 @@ mod tests {
             links: vec!["eth0".to_owned()],
             xdp: Xdp::default(),
             conntrack_max: None,
+            traffic_accounting: true,
             conntrack_timeouts: Timeouts::default(),
             map_sizes: MapSizes::default(),
             snat_ports: None,

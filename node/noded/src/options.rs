@@ -94,6 +94,8 @@ pub struct Options {
     pub xdp: Xdp,
     /// Size of the connection table; `None` to choose it by the machine's memory.
     pub conntrack_max: Option<u32>,
+    /// Whether the bytes of connections are counted.
+    pub traffic_accounting: bool,
     /// Idle timeouts of tracked connections.
     pub conntrack_timeouts: Timeouts,
     /// Sizes of new maps.
@@ -174,6 +176,7 @@ impl Default for Options {
             traces: None,
             xdp: Xdp::default(),
             conntrack_max: None,
+            traffic_accounting: true,
             conntrack_timeouts: Timeouts::default(),
             map_sizes: MapSizes::default(),
             snat_ports: None,
@@ -290,6 +293,7 @@ impl Options {
             flow_export: self.flow_export.clone(),
             xdp: self.xdp,
             conntrack_max: self.conntrack_max,
+            traffic_accounting: self.traffic_accounting,
             conntrack_timeouts: self.conntrack_timeouts,
             map_sizes: self.map_sizes,
             snat_ports: self.snat_ports.clone(),

@@ -4,7 +4,7 @@
 //! the same messages as JSON, for the kubelet's API. [`read`] makes them from the pinned maps,
 //! without a daemon.
 //!
-//! Invariants: every reply is read from the kernel, never from the daemon's memory. The programs
+//! Invariants: tables are read from the kernel, never from the daemon's memory. The programs
 //! write debug lines only while a client follows them.
 //!
 //! Each client that follows debug lines has a task and a channel of 256 lines. While somebody
@@ -25,6 +25,7 @@ mod service;
 mod stats;
 mod tenant;
 mod timing;
+mod traffic;
 mod verify;
 mod web;
 
@@ -44,5 +45,6 @@ pub use skep_bpf::{CapturedPacket, Inspector, SNAP_LEN_MAX, Surroundings, pin_di
 pub use skep_dns::report as dns_report;
 pub use skep_tables::Difference;
 pub use timing::Timing;
+pub use traffic::{Traffic, TrafficPods, TrafficRow, sum_traffic};
 pub use verify::Verify;
 pub use web::routes;

@@ -93,7 +93,7 @@ fn affinity(row: AffinityRow) -> v1::Affinity {
     v1::Affinity { client, service, service_id, address, port, expires_s }
 }
 
-fn protocol(number: u8) -> String {
+pub(crate) fn protocol(number: u8) -> String {
     match number {
         PROTO_TCP => "TCP".to_owned(),
         PROTO_UDP => "UDP".to_owned(),

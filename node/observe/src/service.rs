@@ -20,6 +20,7 @@ use crate::flows::{FlowWatchers, Sources};
 use crate::lookup::{Lookups, SharedLookups};
 use crate::nouns::{self, Query, json};
 use crate::timing::Timing;
+use crate::traffic::{Traffic, TrafficRow};
 use crate::v1::inspect_server::Inspect;
 use crate::verify::Verify;
 use crate::{encryption, read, v1};
@@ -48,6 +49,7 @@ pub struct InspectService {
     lookups: SharedLookups,
     watchers: FlowWatchers,
     bgp: Option<Arc<dyn Bgp>>,
+    traffic: Option<Arc<Traffic>>,
     dns_dir: Option<PathBuf>,
     wireguard: Option<Arc<WireGuard>>,
     /// One search for connections at a time, because tenants can cause them.
@@ -87,6 +89,7 @@ impl InspectService {
             lookups: SharedLookups::default(),
             watchers,
             bgp: None,
+            traffic: None,
             dns_dir: None,
             wireguard: None,
             observing: Arc::default(),
@@ -112,6 +115,12 @@ impl InspectService {
 
     pub(crate) async fn flush_dns(&self, query: &Query) -> Result<String, Status> {
         crate::dns::ask(self.dns_dir.clone(), skep_dns::Verb::Flush, query).await
+    }
+
+    /// Also shows bytes and RTT, if the node counts them.
+    #[must_use]
+    pub fn with_traffic(self, traffic: Option<Arc<Traffic>>) -> Self {
+        Self { traffic, ..self }
     }
 
     /// Also shows the peers of WireGuard, if the node uses it.
@@ -170,6 +179,12 @@ impl InspectService {
         let network = network.upgrade().ok_or_else(|| Status::unavailable("the node is stopping"))?;
         let held = network.routes().await.map_err(|error| Status::internal(format!("list routes: {error}")))?;
         self.read(|kernel| read::routes(kernel, held)).await
+    }
+
+    async fn traffic(&self, query: Query) -> Result<Vec<TrafficRow>, Status> {
+        let off = || Status::unimplemented("traffic accounting is off: start the node without --no-traffic-accounting");
+        let traffic = self.traffic.clone().ok_or_else(off)?;
+        self.read(move |kernel| Ok(traffic.rows(kernel, &query))).await?
     }
 
     async fn encryption(&self) -> Result<Vec<v1::EncryptionPeer>, Status> {
@@ -287,6 +302,7 @@ impl InspectService {
                     json(&self.bgp.iter().flat_map(|bgp| bgp.sessions()).collect::<Vec<_>>()).unwrap_or_default()
                 );
             }
+            "traffic" => return Ok(json(&self.traffic(query).await?).unwrap_or_default()),
             "encryption" => return Ok(json(&self.encryption().await?).unwrap_or_default()),
             "connections" => return Ok(json(&self.connections(&query).await?).unwrap_or_default()),
             "verify" => return Ok(json(&self.differences().await?).unwrap_or_default()),

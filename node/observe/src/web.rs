@@ -27,7 +27,8 @@ pub fn routes(service: InspectService) -> Router {
     Router::new()
         .route("/skep/net/{noun}", get(answer))
         .route("/skep/net/flows", get(flows))
-        .route("/skep/net/dns-flush", post(flush_dns)).with_state(service)
+        .route("/skep/net/dns-flush", post(flush_dns))
+        .with_state(service)
         .merge::<Router>(tenants)
 }
 
@@ -40,8 +41,11 @@ async fn answer(
     Ok(([(header::CONTENT_TYPE, "application/json")], text).into_response())
 }
 
-async fn flush_dns(State(service): State<InspectService>, Parameters(query): Parameters<Query>) -> Result<String, Rejection> {
-service.flush_dns(&query).await.map_err(rejection)
+async fn flush_dns(
+    State(service): State<InspectService>,
+    Parameters(query): Parameters<Query>,
+) -> Result<String, Rejection> {
+    service.flush_dns(&query).await.map_err(rejection)
 }
 
 async fn flows(

@@ -7,8 +7,8 @@ use skep_abi::{
     Affinity, AffinityKey, Announced, AnnouncedKey, BLOCK_OF_CLUSTER, Backend, BackendKey, Be16, BlockPrefix, CT_REPLY,
     Config, CtEntry, CtRow, Egress, Endpoint, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, Name, NameKey, Origin,
     Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PolicyRule, PrefixKey, Remote, Resolved, ResolvedKey,
-    RouteKey, RoutePrefix, SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, Source, SourcePrefix, Svc, SvcKey, Tuple,
-    UdpOriginKey, Versioned,
+    RouteKey, RoutePrefix, SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, Source, SourcePrefix, Svc, SvcKey, TrafficBytes,
+    TrafficKey, Tuple, UdpOriginKey, Versioned,
 };
 use skep_netmodel::{Algorithm, BackendState, WEIGHT_DEFAULT};
 
@@ -124,6 +124,18 @@ impl Show for Backend {
 impl Show for BackendKey {
     fn show(&self) -> String {
         format!("{} of service {}", end(&self.addr, self.port), self.service)
+    }
+}
+
+impl Show for TrafficKey {
+    fn show(&self) -> String {
+        format!("{} to {} of service {}", self.client, self.server, self.service)
+    }
+}
+
+impl Show for TrafficBytes {
+    fn show(&self) -> String {
+        format!("{} bytes sent, {} received", self.sent, self.received)
     }
 }
 

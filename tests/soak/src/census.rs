@@ -14,7 +14,7 @@ use crate::run::Run;
 use crate::workload::kubectl;
 
 /// Maps whose entries belong to flows, and expire or are evicted.
-const FLOW_MAPS: [&str; 5] = ["AFFINITY", "CONNTRACK", "FRAGMENTS", "RECENT", "UDP_ORIGIN"];
+const FLOW_MAPS: [&str; 6] = ["AFFINITY", "CONNTRACK", "FRAGMENTS", "RECENT", "TRAFFIC", "UDP_ORIGIN"];
 const RESOURCES: [&str; 5] = ["pods", "replicasets", "services", "endpointslices", "ipaddresses"];
 
 /// Counts by description, such as "soak-1: interfaces".

@@ -8,7 +8,7 @@ use skep_abi::{
     AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, Backend, CONFIG, CONNECTIONS, CONNTRACK, CT_INDEX, CtRow, CtState, DOMAINS,
     EGRESS, ENDPOINTS, FRAGMENTS, FragmentKey, FragmentPorts, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS,
     MaglevRow, MapKind, MapSpec, NAMES, NODE_ADDRS, POD_NETNS, POLICY, POLICY_STATE, POLICY_VERSION, RESOLVED,
-    ROUTE_MTU, SOURCES, SVC, TURNS, UDP_ORIGIN,
+    ROUTE_MTU, SOURCES, SVC, TRAFFIC, TURNS, TrafficBytes, TrafficKey, UDP_ORIGIN,
 };
 use skep_tables::{MapEntry, Show};
 
@@ -57,6 +57,7 @@ impl Inspector {
                 let used = rows.filter(|(_, row)| row.status.state != CtState::FREE);
                 return Ok(Some(used.map(|(number, row)| MapEntry::new(spec.name, &number, &row)).collect()));
             }
+            TRAFFIC => list(spec, &Table::<TrafficKey, TrafficBytes>::new(self.pins.require_map(spec)?, *spec))?,
             FRAGMENTS => list(spec, &Table::<FragmentKey, FragmentPorts>::new(self.pins.require_map(spec)?, *spec))?,
             BACKENDS => {
                 let rows = (0u32..).zip(MappedRows::<Backend>::open(&self.pins, spec, false)?.load(u32::MAX));

@@ -7,8 +7,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use skep_abi::{
-    AFFINITY, BACKENDS, CONNTRACK, CT_INDEX, CT_TICK_BITS, CtState, CtTimeouts, DOMAINS, IPCACHE, MAGLEV, MAPS,
-    MapKind, MapSpec, SVC, UDP_ORIGIN,
+    AFFINITY, BACKENDS, CONNTRACK, CT_BYTES, CT_INDEX, CT_TICK_BITS, CtState, CtTimeouts, DOMAINS, IPCACHE, MAGLEV,
+    MAPS, MapKind, MapSpec, SVC, UDP_ORIGIN,
 };
 
 use crate::Xdp;
@@ -38,6 +38,8 @@ pub struct Options {
     pub addresses: Vec<IpAddr>,
     /// Whether another CNI manages the pod network. Only Services are then handled.
     pub foreign_pods: bool,
+    /// Whether the bytes of connections are counted.
+    pub traffic_accounting: bool,
     /// XDP forwarding mode.
     pub xdp: Xdp,
     /// Node ports.
@@ -168,6 +170,7 @@ impl Options {
             nat_ports: 1_024..=u16::MAX,
             addresses: Vec::new(),
             foreign_pods: false,
+            traffic_accounting: true,
             xdp: Xdp::default(),
             node_ports: 30_000..=32_767,
             sizes: Sizes::default(),
@@ -199,7 +202,7 @@ impl Sizes {
         match spec.name {
             name if name == SVC.name => self.services,
             name if name == BACKENDS.name => self.backends,
-            name if name == CONNTRACK.name => self.connections,
+            name if name == CONNTRACK.name || name == CT_BYTES.name => self.connections,
             name if name == CT_INDEX.name => self.connections.saturating_mul(2),
             name if name == AFFINITY.name || name == UDP_ORIGIN.name => {
                 spec.entries * self.connections.div_ceil(CONNTRACK.entries)

@@ -1,0 +1,298 @@
+//! Reads how many bytes connections have carried, and removes idle entries of `TRAFFIC` (ADR 344).
+
+use std::collections::{HashMap, HashSet};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd as _;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use netlink_packet_sock_diag::inet::nlas::Nla;
+use netlink_packet_sock_diag::inet::{ExtensionFlags, StateFlags};
+use skep_abi::{
+    CT_BYTES, CT_METERED, CtKind, Ip, NAME_ENDPOINT, NAME_NODE, NAME_SERVICE, NameKey, PROTO_TCP, PrefixKey,
+    REMOTE_NODE, REMOTE_PODS, SOCK_ORIGIN, SockOrigin, TRAFFIC, TrafficBytes, TrafficKey, Tuple,
+};
+
+use crate::error::Context as _;
+use crate::inspect::stats::port_name;
+use crate::kernel::mapped::MappedRows;
+use crate::kernel::probe::{ephemeral_ports, netns_cookie};
+use crate::kernel::sock_diag::{Query, Socket};
+use crate::kernel::stack::in_netns;
+use crate::kernel::table::Table;
+use crate::{Error, Inspector};
+
+/// How long an unchanged entry stays in `TRAFFIC`, and how long the bytes of a connection that has
+/// disappeared may take to arrive there.
+const GRACE: Duration = Duration::from_secs(30);
+const TCP_LISTEN: u8 = 10;
+// Offsets in `struct tcp_info`.
+const TCPI_RTT: usize = 68;
+const TCPI_BYTES_ACKED: usize = 120;
+const TCPI_BYTES_RECEIVED: usize = 128;
+
+/// Turns the kernel's counters into increments. A datapath must have only one.
+#[derive(Debug, Default)]
+pub struct TrafficMeter {
+    accounts: HashMap<TrafficKey, Account>,
+    /// The local ports of accepted sockets, by network namespace. They may outlive their listener.
+    server_ports: HashMap<u64, HashSet<u16>>,
+    has_baseline: bool,
+}
+
+/// The result of [`TrafficMeter::read`].
+#[derive(Debug, Default)]
+pub struct TrafficReading {
+    /// Bytes since the last reading; empty for the first one.
+    pub added: Vec<(TrafficKey, TrafficBytes)>,
+    /// The open connections.
+    pub open: Vec<MeteredConnection>,
+}
+
+/// An open connection.
+#[derive(Clone, Copy, Debug)]
+pub struct MeteredConnection {
+    /// What it is counted under.
+    pub key: TrafficKey,
+    /// IANA protocol number.
+    pub proto: u8,
+    /// The client, and the server after translation.
+    pub ends: [SocketAddr; 2],
+    /// Payload since it was opened.
+    pub bytes: TrafficBytes,
+    /// Smoothed RTT, if a TCP socket of this node is one of its ends.
+    pub rtt_us: Option<u32>,
+}
+
+/// Arrays have the bytes sent and received.
+#[derive(Debug, Default)]
+struct Account {
+    /// The entry of `TRAFFIC`, and when it last changed.
+    ended: Option<([u64; 2], Instant)>,
+    /// The sum of that entry and of the connections that have not ended.
+    level: [u64; 2],
+    /// The part of `level` that was reported. It is higher while a connection's bytes move.
+    reported: [u64; 2],
+    behind_since: Option<Instant>,
+}
+
+/// TCP sockets by their local and remote ends, and whether each is a client.
+type Sockets = HashMap<[SocketAddr; 2], (MeteredConnection, bool)>;
+
+impl TrafficMeter {
+    /// Reads the counters of the calling thread's network namespace, and of those at `pods`.
+    ///
+    /// # Errors
+    /// A map or the sockets cannot be read. The next reading then includes these bytes.
+    pub fn read(&mut self, kernel: &Inspector, pods: &[PathBuf], now: Instant) -> Result<TrafficReading, Error> {
+        let table = Table::<TrafficKey, TrafficBytes>::new(kernel.pins.require_map(&TRAFFIC)?, TRAFFIC);
+        self.remove_idle(&table, now)?;
+        // A connection that ends after this is missing from one reading, but never there twice.
+        let mut ended: HashMap<_, _> =
+            table.dump()?.into_iter().map(|(key, it)| (key, [it.sent, it.received])).collect();
+        for key in ended.keys() {
+            self.accounts.entry(*key).or_default();
+        }
+        for (key, account) in &mut self.accounts {
+            let held = ended.remove(key);
+            account.ended = held.map(|held| account.ended.filter(|(old, _)| *old == held).unwrap_or((held, now)));
+            account.level = held.unwrap_or_default();
+        }
+        let mut sockets = self.observe_sockets(kernel, pods)?;
+        let mut open = self.observe_tracked(kernel, &mut sockets)?;
+        for (mut socket, _) in sockets.into_values().filter(|(_, is_client)| *is_client) {
+            if socket.key.service == 0
+                && kernel.maps.remote_flags(socket.key.server)? & (REMOTE_PODS | REMOTE_NODE) == 0
+            {
+                socket.key.server = Ip::NONE;
+            }
+            self.add(&socket);
+            open.push(socket);
+        }
+        let has_baseline = std::mem::replace(&mut self.has_baseline, true);
+        let added = self.accounts.iter_mut().map(|(key, account)| (*key, account.settle(now)));
+        let added = added.filter(|(_, bytes)| has_baseline && *bytes != TrafficBytes::default()).collect();
+        self.accounts.retain(|_, account| account.ended.is_some() || account.reported != [0; 2]);
+        Ok(TrafficReading { added, open })
+    }
+
+    fn remove_idle(&mut self, table: &Table<TrafficKey, TrafficBytes>, now: Instant) -> Result<(), Error> {
+        for (key, account) in &mut self.accounts {
+            if let Some(([sent, received], changed)) = account.ended
+                && now.duration_since(changed) >= GRACE
+                && table.get(key)? == Some(TrafficBytes { sent, received })
+            {
+                table.delete(key)?;
+                (account.ended, account.reported) = (None, minus(account.reported, [sent, received]));
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, connection: &MeteredConnection) {
+        let [sent, received] = &mut self.accounts.entry(connection.key).or_default().level;
+        *sent = sent.saturating_add(connection.bytes.sent);
+        *received = received.saturating_add(connection.bytes.received);
+    }
+
+    fn observe_sockets(&mut self, kernel: &Inspector, pods: &[PathBuf]) -> Result<Sockets, Error> {
+        let (mut sockets, mut ports) = (Sockets::new(), HashMap::new());
+        let mut observe = || {
+            let netns = netns_cookie()?;
+            ports.insert(netns, observe_netns(kernel, netns, self.server_ports.get(&netns), &mut sockets)?);
+            Ok::<_, Error>(())
+        };
+        for pod in pods {
+            in_netns(pod, &mut observe).transpose()?;
+        }
+        observe()?;
+        self.server_ports = ports;
+        Ok(sockets)
+    }
+
+    /// Adds the tracked connections, returns the open ones, and removes their sockets.
+    fn observe_tracked(&mut self, kernel: &Inspector, sockets: &mut Sockets) -> Result<Vec<MeteredConnection>, Error> {
+        let (counters, mut open) = (MappedRows::<TrafficBytes>::open(&kernel.pins, &CT_BYTES, false)?, Vec::new());
+        let ends = |it: &Tuple| {
+            [(it.src, it.src_port), (it.dst, it.dst_port)].map(|(ip, port)| SocketAddr::new(ip.into(), port.get()))
+        };
+        kernel.visit_connections(|row, entry, _| {
+            let (proto, original, [client, server]) = (entry.to.proto, ends(&row.original), ends(&entry.to));
+            let has_socket = proto == PROTO_TCP && entry.kind == CtKind::SERVICE;
+            let socket = has_socket.then(|| sockets.remove(&original).or_else(|| sockets.remove(&[server, client])));
+            if entry.flags & CT_METERED != 0 {
+                let connection = MeteredConnection {
+                    key: TrafficKey::of_connection(row, entry),
+                    proto,
+                    ends: [original[0], server],
+                    bytes: counters.get(entry.row).unwrap_or_default(),
+                    rtt_us: socket.flatten().and_then(|(socket, _)| socket.rtt_us),
+                };
+                self.add(&connection);
+                open.extend((!skep_logic::is_closed(row.status.state)).then_some(connection));
+            }
+        })?;
+        Ok(open)
+    }
+}
+
+impl Account {
+    /// Returns the bytes that were not reported yet.
+    fn settle(&mut self, now: Instant) -> TrafficBytes {
+        let [sent, received] = minus(self.level, self.reported);
+        let is_behind = minus(self.reported, self.level) != [0; 2];
+        self.behind_since =
+            self.behind_since.or(Some(now)).filter(|since| is_behind && now.duration_since(*since) < GRACE);
+        // Bytes that never arrive must not hide later ones.
+        self.reported = match self.behind_since {
+            Some(_) => [self.reported[0] + sent, self.reported[1] + received],
+            None => self.level,
+        };
+        TrafficBytes { sent, received }
+    }
+}
+
+impl Inspector {
+    /// The pods of this node as `namespace/name`, by each [`TrafficKey::client`] that they can have.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn local_clients(&self) -> Result<Vec<(Ip, String)>, Error> {
+        let addresses = self.maps.endpoints.dump()?.into_iter().map(|(address, pod)| (address, pod.id));
+        let netns = self.maps.pod_netns.dump()?.into_iter().map(|(cookie, pod)| (Ip::of_cookie(cookie), pod.endpoint));
+        addresses.chain(netns).map(|(client, id)| Ok((client, self.name_by_id(NAME_ENDPOINT, id)?))).collect()
+    }
+
+    /// The name of the node that has an address, and whether it is the address of a pod.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn node_at(&self, address: IpAddr) -> Result<Option<(String, bool)>, Error> {
+        let remote = self.maps.ipcache.get(&PrefixKey { bits: 128, addr: address.into() })?;
+        let remote = remote.filter(|remote| remote.flags & (REMOTE_PODS | REMOTE_NODE) != 0);
+        remote.map(|it| Ok((self.name_by_id(NAME_NODE, it.id)?, it.flags & REMOTE_PODS != 0))).transpose()
+    }
+
+    /// `namespace/name:port`; empty if no service has the id.
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    pub fn service_port_name(&self, id: u32) -> Result<String, Error> {
+        Ok(port_name(&self.name_by_id(NAME_SERVICE, id)?).to_owned())
+    }
+
+    fn name_by_id(&self, kind: u32, id: u32) -> Result<String, Error> {
+        Ok(self.maps.names.get(&NameKey { kind, id })?.map(|name| name.as_str().to_owned()).unwrap_or_default())
+    }
+}
+
+/// Adds the sockets of the calling thread's network namespace, and returns its servers' ports.
+///
+/// The kernel does not tell which end has connected, and a mark in each socket would slow `connect`
+/// down. A client that is taken for a server is still counted when it closes.
+fn observe_netns(
+    kernel: &Inspector,
+    netns: u64,
+    known: Option<&HashSet<u16>>,
+    into: &mut Sockets,
+) -> Result<HashSet<u16>, Error> {
+    let (storage, [first, last]) = (kernel.pins.require_map(&SOCK_ORIGIN)?, ephemeral_ports()?);
+    let states = StateFlags::all()
+        .difference(StateFlags::SYN_SENT | StateFlags::SYN_RECV | StateFlags::TIME_WAIT | StateFlags::CLOSE);
+    let query = Query { proto: PROTO_TCP, states, extensions: ExtensionFlags::INFO, storage: Some(storage.as_fd()) };
+    let mut servers = HashSet::new();
+    // The kernel lists the listeners of a family first.
+    let listed = query.visit(|socket| {
+        let port = socket.local().port();
+        if socket.0.header.state == TCP_LISTEN || known.is_some_and(|known| known.contains(&port)) {
+            servers.insert(port);
+        }
+        if let Some(found) = decode_socket(&socket, netns) {
+            let is_client =
+                found.key.service != 0 || ((first..=last).contains(&port.into()) && !servers.contains(&port));
+            into.insert(found.ends, (found, is_client));
+        }
+    });
+    listed.map(|()| servers).context(|| "list sockets".to_owned())
+}
+
+fn decode_socket(socket: &Socket, netns: u64) -> Option<MeteredConnection> {
+    let peer = Some(socket.peer()).filter(|peer| peer.port() != 0 && !peer.ip().is_loopback())?;
+    let info = socket.0.nlas.iter().find_map(|nla| if let Nla::TcpInfo(info) = nla { Some(info) } else { None })?;
+    let counter = |at: usize| Some(u64::from_ne_bytes(*info.get(at..)?.first_chunk()?));
+    let service = socket.storage::<SockOrigin>().map_or(0, |origin| origin.service);
+    Some(MeteredConnection {
+        key: TrafficKey { client: Ip::of_cookie(netns), server: peer.ip().into(), service },
+        proto: PROTO_TCP,
+        ends: [socket.local(), peer],
+        bytes: TrafficBytes::of_socket(counter(TCPI_BYTES_ACKED)?, counter(TCPI_BYTES_RECEIVED)?),
+        rtt_us: Some(u32::from_ne_bytes(*info.get(TCPI_RTT..)?.first_chunk()?)).filter(|rtt_us| *rtt_us > 0),
+    })
+}
+
+const fn minus(a: [u64; 2], b: [u64; 2]) -> [u64; 2] {
+    [a[0].saturating_sub(b[0]), a[1].saturating_sub(b[1])]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn increments(levels: [(u64, u64); 4]) -> [u64; 4] {
+        let (mut account, start) = (Account::default(), Instant::now());
+        levels.map(|(second, level)| {
+            account.level = [level, 0];
+            account.settle(start.checked_add(Duration::from_secs(second)).unwrap()).sent
+        })
+    }
+
+    #[test]
+    fn a_connection_that_one_reading_misses_is_counted_once() {
+        assert_eq!(increments([(0, 100), (60, 0), (120, 130), (180, 130)]), [100, 0, 30, 0]);
+    }
+
+    #[test]
+    fn bytes_that_never_arrive_hide_no_others_for_long() {
+        assert_eq!(increments([(0, 100), (1, 0), (31, 0), (32, 7)]), [100, 0, 0, 7]);
+    }
+}

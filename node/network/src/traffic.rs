@@ -1,0 +1,116 @@
+//! Keeps the totals of bytes current (ADR 344).
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use k8s_openapi::api::core::v1::Node;
+use kube::ResourceExt as _;
+use kube::runtime::watcher::Event;
+use skep_bpf::{Datapath, Error, Inspector};
+use skep_netstream::Replica;
+use skep_observe::{Traffic, TrafficPods, Verify as _};
+use skep_supervisor::Tasks;
+use skep_telemetry::Component;
+
+use crate::ZONE;
+use crate::policy::PolicyTables;
+use crate::stale::PodNamespaces;
+
+/// Readings are this many times their duration apart, within the two intervals.
+const PAUSE: u32 = 200;
+const INTERVAL_MIN: Duration = Duration::from_secs(10);
+const INTERVAL_MAX: Duration = Duration::from_mins(1);
+
+struct Pods(PodNamespaces, Weak<PolicyTables>);
+
+/// The tasks of traffic accounting.
+#[derive(Clone)]
+pub(crate) struct Accounting {
+    pub(crate) traffic: Arc<Traffic>,
+    datapath: Weak<Datapath>,
+    pods: PodNamespaces,
+}
+
+impl TrafficPods for Pods {
+    fn netns(&self) -> Vec<PathBuf> {
+        self.0.list()
+    }
+
+    fn pod_at(&self, address: IpAddr) -> Option<String> {
+        self.1.upgrade()?.pod_at(address)
+    }
+}
+
+impl Accounting {
+    /// Also registers the metrics. `names` knows the pods of other nodes.
+    pub(crate) fn new(node: &str, datapath: &Arc<Datapath>, pods: PodNamespaces, names: Weak<PolicyTables>) -> Self {
+        let traffic = Arc::new(Traffic::new(node, Box::new(Pods(pods.clone(), names))));
+        let shown = Arc::downgrade(&traffic);
+        Component::Node.registry().add_source(move |text| {
+            if let Some(traffic) = shown.upgrade() {
+                traffic.write_metrics(text);
+            }
+        });
+        Self { traffic, datapath: Arc::downgrade(datapath), pods }
+    }
+
+    /// Without `nodes`, all zones are unknown.
+    pub(crate) fn start(self, nodes: Option<Replica>, tasks: &mut Tasks) {
+        tasks.spawn("traffic", move |stop| {
+            let (this, nodes) = (self.clone(), nodes.clone());
+            async move {
+                let all = futures::future::join3(this.read(), this.follow_pods(), this.follow_zones(nodes));
+                stop.run_until_cancelled(all).await;
+            }
+        });
+    }
+
+    async fn read(&self) {
+        loop {
+            let took = self.call(Traffic::update).await.unwrap_or(INTERVAL_MAX);
+            tokio::time::sleep(took.saturating_mul(PAUSE).clamp(INTERVAL_MIN, INTERVAL_MAX)).await;
+        }
+    }
+
+    async fn follow_pods(&self) {
+        let PodNamespaces::Own(mut pods) = self.pods.clone() else { return };
+        while pods.changed().await.is_ok() {
+            self.call(Traffic::note_pods).await;
+        }
+    }
+
+    async fn follow_zones(&self, nodes: Option<Replica>) {
+        let Some(mut events) = nodes.map(|nodes| nodes.events::<Node>()) else { return };
+        let mut unlisted = BTreeSet::new();
+        while let Some(event) = events.next().await {
+            let mut zones = self.traffic.zones();
+            match event {
+                Event::Init => unlisted = zones.keys().cloned().collect(),
+                Event::InitDone => zones.retain(|node, _| !unlisted.contains(node)),
+                Event::Apply(node) | Event::InitApply(node) => {
+                    let (name, zone) = (node.name_any(), node.labels().get(ZONE).filter(|zone| !zone.is_empty()));
+                    unlisted.remove(&name);
+                    zones.remove(&name);
+                    zones.extend(zone.map(|zone| (name, zone.clone())));
+                }
+                Event::Delete(node) => drop(zones.remove(&node.name_any())),
+            }
+        }
+    }
+
+    async fn call<T: Send + 'static>(&self, call: fn(&Traffic, &Inspector) -> Result<T, Error>) -> Option<T> {
+        let (traffic, kernel) = (Arc::clone(&self.traffic), self.datapath.upgrade()?.inspect());
+        let result = tokio::task::spawn_blocking(move || call(&traffic, &kernel)).await.ok()?;
+        let warn = |error: &Error| {
+            tracing::warn!(
+                error = error as &dyn std::error::Error,
+                "failed to read traffic counters; totals are stale"
+            );
+        };
+        result.inspect_err(warn).ok()
+    }
+}
