@@ -88,7 +88,7 @@ enum Verb {
     Kubeconfig(certificate::KubeconfigArgs),
     /// Manage the cluster's store (status, snapshots, backups), or run a standalone store.
     Store(store::Args),
-    /// Inspect the node's datapath: services, backends, endpoints, maps, programs.
+    /// Inspect the network of the cluster or of one node, and find out why a connection fails.
     Net(net::NetArgs),
     /// Check Ingresses before they are moved to Skep.
     Ingress(ingress::Args),

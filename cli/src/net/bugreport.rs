@@ -3,10 +3,14 @@
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
-use skep_observe::v1;
+use futures::StreamExt as _;
 
+use super::context::{Context, ask};
+use super::object::is_name;
 use super::source::Source;
 
 /// The tables and their query parameters. They contain names, labels and addresses, but no secrets.
@@ -33,36 +37,65 @@ const NOUNS: [(&str, &[(&str, &str)]); 20] = [
     ("verify", &[]),
 ];
 
-/// Writes a tar archive with one JSON file per noun, and failed queries in `errors.txt`. Returns
-/// the archive's path.
+/// Writes a tar archive with a directory for each node, and prints its path.
 ///
 /// # Errors
 /// The file cannot be written.
-pub(super) async fn write(source: &mut Source, file: Option<&Path>) -> Result<PathBuf> {
-    let node = source.get::<v1::Status>("status", &[]).await.map(|status| status.node).unwrap_or_default();
-    let name = if node.is_empty() { "skep-net".to_owned() } else { format!("skep-net-{node}") };
+pub(super) async fn run(cx: &Context, file: Option<&Path>) -> Result<ExitCode> {
+    let mut nodes = cx.sources().await?;
+    let mut name = directory("cluster");
+    if let ([(node, source)], false) = (nodes.as_mut_slice(), cx.is_cluster()) {
+        *node = source.status().await.map(|status| status.node).unwrap_or_default();
+        name = directory(node);
+    }
     let path = file.map_or_else(|| PathBuf::from(format!("{name}.tar")), Path::to_owned);
     let what = || format!("write {}", path.display());
     let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
     let mut archive = tar::Builder::new(file.with_context(what)?);
-    let mut add = |file: &str, text: &str| {
-        let mut header = tar::Header::new_gnu();
-        header.set_size(text.len() as u64);
-        header.set_mode(0o644);
-        header.set_mtime(jiff::Timestamp::now().as_second().unsigned_abs());
-        archive.append_data(&mut header, format!("{name}/{file}"), text.as_bytes()).with_context(what)
+    let read = async |source: &Source| {
+        // A node that is down would time out once for each noun.
+        if cx.is_cluster() {
+            source.json("config", &[]).await?;
+        }
+        files(source).await
     };
-    let mut errors = String::new();
+    let mut answers = pin!(ask(&nodes, &read));
+    while let Some((node, files)) = answers.next().await {
+        let files = files.unwrap_or_else(|error| {
+            cx.report_missing(&node, &error);
+            vec![("errors.txt".to_owned(), format!("{error:#}\n"))]
+        });
+        for (file, text) in files {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(text.len() as u64);
+            header.set_mode(0o644);
+            header.set_mtime(jiff::Timestamp::now().as_second().unsigned_abs());
+            archive.append_data(&mut header, format!("{}/{file}", directory(&node)), text.as_bytes()).with_context(what)?;
+        }
+    }
+    archive.finish().with_context(what)?;
+    println!("{}", path.display());
+    Ok(ExitCode::SUCCESS)
+}
+
+fn directory(node: &str) -> String {
+    if is_name(node) { format!("skep-net-{node}") } else { "skep-net".to_owned() }
+}
+
+/// The names and contents of a node's files: JSON for each noun, and failures in `errors.txt`.
+async fn files(source: &Source) -> Result<Vec<(String, String)>> {
+    let (mut files, mut errors) = (Vec::new(), String::new());
     for (noun, query) in NOUNS {
         match source.json(noun, query).await {
-            Ok(json) => add(&format!("{noun}.json"), &json)?,
+            Ok(json) => files.push((format!("{noun}.json"), json)),
             Err(error) => errors += &format!("{noun}: {error:#}\n"),
         }
     }
-    let system = nix::sys::utsname::uname().context("read the kernel's release")?;
-    let [release, version] = [system.release(), system.version()].map(|text| text.to_string_lossy().into_owned());
-    add("about.txt", &format!("skep {}\nLinux {release} {version}\n", env!("CARGO_PKG_VERSION")))?;
-    add("errors.txt", &errors)?;
-    archive.finish().with_context(what)?;
-    Ok(path)
+    let mut about = format!("skep {}\n", env!("CARGO_PKG_VERSION"));
+    if matches!(source, Source::Daemon(_) | Source::Pins(_)) {
+        let system = nix::sys::utsname::uname().context("read the kernel's release")?;
+        about += &format!("Linux {} {}\n", system.release().display(), system.version().display());
+    }
+    files.extend([("about.txt".to_owned(), about), ("errors.txt".to_owned(), errors)]);
+    Ok(files)
 }

@@ -50,7 +50,7 @@ pub(super) struct CaptureArgs {
 ///
 /// # Errors
 /// The node is not this machine's, has no such pod or Service, or has another capture.
-pub(super) async fn run(source: &mut Source, filter: &Filter, args: &CaptureArgs) -> Result<ExitCode> {
+pub(super) async fn run(source: &Source, filter: &Filter, args: &CaptureArgs) -> Result<ExitCode> {
     let is_closed = |error: &io::Error| error.kind() == io::ErrorKind::BrokenPipe;
     match capture(source, filter, args).await {
         Err(error) if !error.root_cause().downcast_ref().is_some_and(is_closed) => Err(error),
@@ -58,7 +58,7 @@ pub(super) async fn run(source: &mut Source, filter: &Filter, args: &CaptureArgs
     }
 }
 
-async fn capture(source: &mut Source, filter: &Filter, args: &CaptureArgs) -> Result<()> {
+async fn capture(source: &Source, filter: &Filter, args: &CaptureArgs) -> Result<()> {
     let given = [filter.pod.is_some(), filter.service.is_some(), filter.address.is_some()];
     ensure!(given.into_iter().filter(|it| *it).count() == 1, "pass one of --pod, --service and --address");
     let opened;

@@ -1,6 +1,5 @@
 //! `skep net lag`, `wait` and `service history`. They ask the API server, and need no node.
 
-use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -9,7 +8,9 @@ use kube::Client;
 use serde::de::DeserializeOwned;
 use skep_netstream::report::{HistoryEntry, Lag, NodeLag, PREFIX, Wait};
 
-use super::{Printer, Text, remote, table};
+use super::object::is_name;
+use super::context::Context;
+use super::{Text, table};
 
 /// The timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,23 +46,23 @@ enum Kind {
     NodePolicy,
 }
 
-pub(super) async fn lag(kubeconfig: Option<&Path>, out: &Printer) -> Result<ExitCode> {
-    let lag: Lag = get(&remote::client(kubeconfig).await?, "lag").await?;
-    out.rows(&lag.nodes, lag_table)
+pub(super) async fn lag(cx: &Context) -> Result<ExitCode> {
+    let lag: Lag = get(&cx.client()?, "lag").await?;
+    cx.out.rows(&lag.nodes, lag_table)
 }
 
-pub(super) async fn history(kubeconfig: Option<&Path>, out: &Printer, target: &str) -> Result<ExitCode> {
-    let client = remote::client(kubeconfig).await?;
-    let entries: Vec<HistoryEntry> = get(&client, &format!("history/{}", full_name(&client, target)?)).await?;
-    out.rows(&entries, history_table)
+pub(super) async fn history(cx: &Context, target: &str) -> Result<ExitCode> {
+    let client = cx.client()?;
+    let entries: Vec<HistoryEntry> = get(&client, &format!("history/{}", full_name(cx, target)?)).await?;
+    cx.out.rows(&entries, history_table)
 }
 
-pub(super) async fn wait(kubeconfig: Option<&Path>, out: &Printer, args: &WaitArgs) -> Result<ExitCode> {
-    let (client, began) = (remote::client(kubeconfig).await?, Instant::now());
+pub(super) async fn wait(cx: &Context, args: &WaitArgs) -> Result<ExitCode> {
+    let (client, began) = (cx.client()?, Instant::now());
     let mut shown = None;
     let name = match args.kind {
         Kind::ClusterPolicy | Kind::NodePolicy => args.target.clone(),
-        Kind::Service | Kind::Policy => full_name(&client, &args.target)?,
+        Kind::Service | Kind::Policy => full_name(cx, &args.target)?,
     };
     let (kind, resource) = match args.kind {
         Kind::Service => ("Service", "services"),
@@ -75,7 +76,7 @@ pub(super) async fn wait(kubeconfig: Option<&Path>, out: &Printer, args: &WaitAr
         let problem = match &waited.problem {
             _ if waited.exists && args.deleted => "it still exists",
             Some(problem) => problem,
-            None => return out.one(&waited, waited_text),
+            None => return cx.out.one(&waited, waited_text),
         };
         if began.elapsed() >= skep_clock::seconds(args.timeout) {
             bail!("timed out waiting for {kind} {name}: {problem}; see skep net lag");
@@ -87,10 +88,9 @@ pub(super) async fn wait(kubeconfig: Option<&Path>, out: &Printer, args: &WaitAr
     }
 }
 
-fn full_name(client: &Client, target: &str) -> Result<String> {
-    let (namespace, name) = target.split_once('/').unwrap_or((client.default_namespace(), target));
-    let is_name =
-        |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-.".contains(&it));
+fn full_name(cx: &Context, target: &str) -> Result<String> {
+    let (path, default) = (["svc/", "service/"].iter().find_map(|kind| target.strip_prefix(kind)).unwrap_or(target), cx.api_namespace()?);
+    let (namespace, name) = path.split_once('/').unwrap_or((&default, path));
     ensure!(is_name(namespace) && is_name(name), "invalid name {target:?}: expected NAMESPACE/NAME or NAME");
     Ok(format!("{namespace}/{name}"))
 }

@@ -1,10 +1,37 @@
 //! Prints tracked connections and session affinity.
 
 use std::fmt::Write as _;
+use std::process::ExitCode;
 
+use anyhow::{Result, ensure};
 use skep_observe::v1;
 
+use super::command::{Connections, Ct, CtArgs};
+use super::context::Context;
+use super::tables::show_found;
 use super::table::{Text, end, or_dash, table};
+
+pub(super) async fn run(cx: &Context, args: &CtArgs) -> Result<ExitCode> {
+    let (noun, resolved) = (if args.nat { "nat" } else { "ct" }, cx.target());
+    let query: Vec<_> = resolved.iter().map(|target| ("target", target.as_str())).collect();
+    match &args.verb {
+        Ct::Show(Connections::List) => cx.list(noun, &[], flows).await,
+        Ct::Show(Connections::Get { target }) => {
+            let found = cx.collect(async |source| source.get(noun, &query).await).await?;
+            show_found(cx, "ct", Some(target), &found, flows)
+        }
+        Ct::Show(Connections::Stats) => cx.one("ct-stats", &[], stats).await,
+        Ct::Delete { target, .. } => {
+            cx.source().await?;
+            ensure!(
+                cx.out.filter().is_empty() && !args.nat,
+                "filters do not limit what is deleted: give an address or a Service as TARGET"
+            );
+            let deleted = cx.collect(async |source| source.delete_connections(resolved.clone()).await).await?;
+            show_found(cx, "ct", target.as_deref(), &deleted, flows)
+        }
+    }
+}
 
 pub(super) fn affinity(rows: &[v1::Affinity]) -> Text {
     let row = |one: &v1::Affinity| {

@@ -8,7 +8,7 @@ use anyhow::Result;
 use serde::Serialize;
 use skep_observe::v1;
 
-use super::output::Printer;
+use super::context::Context;
 use super::source::Source;
 
 /// Maps that only the daemon writes. The others change with every connection.
@@ -29,9 +29,15 @@ const MAPS: [&str; 13] = [
 ];
 const INTERVAL: Duration = Duration::from_millis(500);
 
+/// Values by map and key.
+type Entries = BTreeMap<(String, String), String>;
+
 /// A change to a map entry.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Event {
+    /// Empty unless the cluster is asked.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    node: String,
     /// `added`, `changed` or `removed`.
     event: &'static str,
     map: String,
@@ -43,30 +49,42 @@ struct Event {
 ///
 /// # Errors
 /// A map cannot be listed.
-pub(super) async fn follow(source: &mut Source, out: &Printer, map: Option<&str>) -> Result<ExitCode> {
+pub(super) async fn follow(cx: &Context, map: Option<&str>) -> Result<ExitCode> {
     let names: Vec<&str> = map.map_or_else(|| MAPS.to_vec(), |map| vec![map]);
-    let mut held: Option<BTreeMap<(String, String), String>> = None;
-    loop {
-        let mut now = BTreeMap::new();
-        for name in &names {
-            let entries: Vec<v1::Entry> = source.get("entries", &[("map", name)]).await?;
-            now.extend(entries.into_iter().map(|one| ((one.map, one.key), one.value)));
-        }
-        for event in held.iter().flat_map(|held| compare(held, &now)) {
-            if !out.line(&event, || format!("{:7}  {} {} = {}", event.event, event.map, event.key, event.value))? {
-                return Ok(ExitCode::SUCCESS);
-            }
-        }
-        held = Some(now);
-        tokio::select! {
-            _ = tokio::signal::ctrl_c() => return Ok(ExitCode::SUCCESS),
-            () = tokio::time::sleep(INTERVAL) => {}
-        }
+    tokio::select! {
+        _ = tokio::signal::ctrl_c() => Ok(ExitCode::SUCCESS),
+        ended = poll(cx, &names) => ended,
     }
 }
 
-fn compare(held: &BTreeMap<(String, String), String>, now: &BTreeMap<(String, String), String>) -> Vec<Event> {
+async fn poll(cx: &Context, maps: &[&str]) -> Result<ExitCode> {
+    let mut held = BTreeMap::<String, Entries>::new();
+    loop {
+        for (node, now) in cx.each(async |source| read(source, maps).await).await? {
+            let shown = if cx.is_cluster() { node.as_str() } else { "" };
+            let events = held.get(&node).map(|held| compare(shown, held, &now)).unwrap_or_default();
+            let line = |one: &Event| format!("{shown}  {:7}  {} {} = {}", one.event, one.map, one.key, one.value).trim_start().to_owned();
+            if !cx.out.lines(&events, line)? {
+                return Ok(ExitCode::SUCCESS);
+            }
+            held.insert(node, now);
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+async fn read(source: &Source, maps: &[&str]) -> Result<Entries> {
+    let mut all = Entries::new();
+    for name in maps {
+        let entries: Vec<v1::Entry> = source.get("entries", &[("map", name)]).await?;
+        all.extend(entries.into_iter().map(|one| ((one.map, one.key), one.value)));
+    }
+    Ok(all)
+}
+
+fn compare(node: &str, held: &Entries, now: &Entries) -> Vec<Event> {
     let event = |event, (map, key): &(String, String), value: &String| Event {
+node: node.to_owned(),
         event,
         map: map.clone(),
         key: key.clone(),
@@ -92,7 +110,7 @@ mod tests {
             let row = |(key, value): &(&str, &str)| (("SVC".to_owned(), (*key).to_owned()), (*value).to_owned());
             rows.iter().map(row).collect::<BTreeMap<_, _>>()
         };
-        let events = compare(&map(&[("a", "1"), ("b", "1"), ("c", "1")]), &map(&[("b", "2"), ("c", "1"), ("d", "1")]));
+        let events = compare("", &map(&[("a", "1"), ("b", "1"), ("c", "1")]), &map(&[("b", "2"), ("c", "1"), ("d", "1")]));
         let seen: Vec<(&str, &str)> = events.iter().map(|one| (one.event, one.key.as_str())).collect();
         assert_eq!(seen, [("removed", "a"), ("changed", "b"), ("added", "d")]);
     }

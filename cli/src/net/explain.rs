@@ -1,16 +1,14 @@
 //! `skep net explain`: traces a connection, across nodes where possible.
 
 use std::fmt::Write as _;
-use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use futures::future::join_all;
 use skep_observe::v1;
 
-use super::remote::RemoteNode;
-use super::source::Source;
+use super::context::Context;
 use super::table::{Text, or_dash};
 
 /// Bounds the nodes on a packet's path: those of the client, the frontend and the backend.
@@ -40,21 +38,18 @@ pub(super) struct ExplainArgs {
 /// # Errors
 /// The query to the first node fails.
 pub(super) async fn ask(
-    source: &mut Source,
-    args: &ExplainArgs,
-    kubeconfig: Option<&Path>,
-) -> Result<Vec<v1::Explanation>> {
+cx: &Context, args: &ExplainArgs) -> Result<Vec<v1::Explanation>> {
     let question = v1::ExplainRequest {
         source: args.source.clone(),
         destination: args.destination.clone(),
         without_socket: args.without_socket,
     };
-    let answer: v1::Explanation = source.get("explain", &query(&question)).await?;
-    let further = query_next_nodes(answer.outcome.as_ref(), kubeconfig).await;
+    let answer: v1::Explanation = cx.source().await?.get("explain", &query(&question)).await?;
+    let further = query_next_nodes(answer.outcome.as_ref(), cx).await;
     let mut answers: Vec<_> = std::iter::once(answer).chain(further).collect();
     // For the other backends, only the final outcome is shown.
     let finish = async |other: &mut v1::Outcome| {
-        if let Some(end) = query_next_nodes(Some(other), kubeconfig).await.pop().and_then(|answer| answer.outcome) {
+        if let Some(end) = query_next_nodes(Some(other), cx).await.pop().and_then(|answer| answer.outcome) {
             *other = end;
         }
     };
@@ -63,16 +58,14 @@ pub(super) async fn ask(
 }
 
 /// Queries the nodes that follow an outcome, until one is unreachable.
-async fn query_next_nodes(first: Option<&v1::Outcome>, kubeconfig: Option<&Path>) -> Vec<v1::Explanation> {
+async fn query_next_nodes(first: Option<&v1::Outcome>, cx: &Context) -> Vec<v1::Explanation> {
     let mut answers: Vec<v1::Explanation> = Vec::new();
     while answers.len() + 1 < NODES_MAX
         && let Some(outcome) = answers.last().map_or(first, |answer| answer.outcome.as_ref()).cloned()
         && let Some(question) = outcome.question.filter(|_| !outcome.next.is_empty())
     {
         let asked = async {
-            let node = RemoteNode::new(kubeconfig, &outcome.next).await?;
-            let text = node.text("explain", &query(&question)).await?;
-            serde_json::from_str(&text).context("decode the response")
+cx.node(&outcome.next).await?.get::<v1::Explanation>("explain", &query(&question)).await
         };
         match tokio::time::timeout(NODE_TIMEOUT, asked).await {
             Ok(Ok(answer)) => answers.push(answer),

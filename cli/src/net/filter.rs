@@ -1,11 +1,12 @@
 //! Row filters that apply to every table.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 
 use anyhow::{Result, ensure};
 use ipnet::IpNet;
 use serde_json::Value;
-use skep_observe::{full_name, port_name, v1};
+use skep_observe::{port_name, v1};
 
 const SERVICE_FIELDS: [&str; 2] = ["service", "name"];
 const POD_FIELDS: [&str; 2] = ["pod", "receiver"];
@@ -15,10 +16,10 @@ const POD_FIELDS: [&str; 2] = ["pod", "receiver"];
 #[command(next_help_heading = "Filters")]
 pub(super) struct Filter {
     /// Filter by Service: [NAMESPACE/]NAME, or NAMESPACE/NAME:PORT with a port name.
-    #[arg(long, global = true, value_name = "SERVICE", value_parser = |text: &str| anyhow::Ok(full_name(text)))]
+    #[arg(long, global = true, value_name = "SERVICE")]
     pub(super) service: Option<String>,
-    /// Filter by pod: [NAMESPACE/]NAME. Tables name only the pods of their own node.
-    #[arg(long, global = true, value_name = "POD", value_parser = |text: &str| anyhow::Ok(full_name(text)))]
+    /// Filter by pod: [NAMESPACE/]NAME, or a workload such as deploy/NAME.
+    #[arg(long, global = true, value_name = "POD")]
     pub(super) pod: Option<String>,
     /// Filter by address. Also matches prefixes that contain it.
     #[arg(long, global = true, value_name = "IP")]
@@ -26,11 +27,39 @@ pub(super) struct Filter {
     /// Filter by port.
     #[arg(long, global = true, value_name = "PORT")]
     pub(super) port: Option<u16>,
+    /// From the namespace, the label selector and the workloads that the user named.
+    #[arg(skip)]
+    pub(super) selections: Vec<Selection>,
+}
+
+/// Matches the rows that mention the namespace, or one of the names.
+#[derive(Clone, Debug)]
+pub(super) struct Selection {
+    pub(super) namespace: Option<String>,
+    /// Objects as `NAMESPACE/NAME`, addresses, and the labels of identities.
+    pub(super) names: HashSet<String>,
+}
+
+impl Selection {
+    fn has(&self, field: &str, text: &str) -> bool {
+        let object = port_name(text).split(':').next().unwrap_or(text);
+        let namespace = match text.strip_prefix("pods ") {
+            Some(identity) => identity.split('{').next(),
+            None if field.ends_with("namespace") => Some(text),
+            None => text.strip_prefix("namespace ").or_else(|| Some(text.split_once('/')?.0)),
+        };
+        self.names.contains(text) || self.names.contains(object) || (namespace.is_some() && namespace == self.namespace.as_deref())
+    }
 }
 
 impl Filter {
     pub(super) fn is_empty(&self) -> bool {
-        self.service.is_none() && self.pod.is_none() && self.address.is_none() && self.port.is_none()
+        self.service.is_none() && self.pod.is_none() && self.address.is_none() && self.port.is_none() && self.selections.is_empty()
+    }
+
+    /// Whether a row matches the selections.
+    pub(super) fn selects(&self, row: &Value) -> bool {
+        self.selections.iter().all(|one| any(row, &|field, value| value.as_str().is_some_and(|text| one.has(field, text))))
     }
 
     /// Converts the filter to a flow request, which the kernel evaluates.
@@ -72,7 +101,7 @@ impl Filter {
             self.address.is_some_and(|address| value.as_str().is_some_and(|held| is_address(held, address)))
         }) && is(self.port.is_some(), &|field, value| {
             field.ends_with("port") && value.as_u64() == self.port.map(u64::from)
-        })
+        }) && self.selects(row)
     }
 }
 
@@ -111,6 +140,17 @@ mod tests {
     }
 
     #[test]
+    fn a_selection_matches_whole_names() {
+        let selection = Selection { namespace: Some("a".to_owned()), names: ["b/web", "fd00::5"].map(String::from).into() };
+        for text in ["a/db:sql", "pods a{x.io/app=db}", "namespace a", "b/web:http (external)", "fd00::5"] {
+            assert!(selection.has("name", text), "{text}");
+        }
+        for text in ["a", "ab/db", "pods b{a/app=db}", "b/web2", "fd00::50"] {
+            assert!(!selection.has("name", text), "{text}");
+        }
+    }
+
+    #[test]
     fn filters_match_nested_fields() {
         let row = json!({"name": "a/web:http", "address": "10.96.0.5", "port": 80,
             "backends": [{"address": "10.42.0.7", "port": 8080, "pod": "a/web-0"}]});
@@ -119,6 +159,7 @@ mod tests {
             pod: (!pod.is_empty()).then(|| pod.to_owned()),
             address: address.parse().ok(),
             port: (port != 0).then_some(port),
+selections: Vec::new(),
         };
         for (fits, found) in [
             (filter("a/web", "", "", 0), true),

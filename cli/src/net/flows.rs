@@ -3,11 +3,14 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use futures::stream::{BoxStream, SelectAll, select_all};
 use futures::{StreamExt as _, TryStreamExt as _};
 use skep_observe::v1;
 
+use super::context::Context;
+use super::filter::Filter;
+use super::source::Source;
 use super::output::Printer;
 
 /// Batches of events, until the node stops.
@@ -42,15 +45,40 @@ pub(super) struct FlowsArgs {
     /// Show what happened in this time, e.g. 10m, and exit. Similar flows share a line.
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     pub(super) since: Option<u32>,
-    /// Show the flows of all nodes in time order, through the API server.
-    #[arg(long, conflicts_with_all = ["node", "name"])]
-    pub(super) cluster: bool,
 }
 
-impl FlowsArgs {
-    pub(super) fn request(&self, out: &Printer) -> v1::WatchFlowsRequest {
-        v1::WatchFlowsRequest { since_s: self.since.unwrap_or(0), ..out.flows(&self.verdict) }
+/// Prints the flows of the chosen node, or of all nodes in time order.
+///
+/// # Errors
+/// No node answers, or all have stopped.
+pub(super) async fn run(cx: &Context, args: &FlowsArgs) -> Result<ExitCode> {
+    let out = &cx.out;
+    let wanted = v1::WatchFlowsRequest { since_s: args.since.unwrap_or(0), ..out.flows(&args.verdict) };
+    let watch = async |source: &Source| anyhow::Ok(selected(source.watch_flows(wanted.clone()).await?, out.filter()));
+    if args.since.is_some() {
+        let nodes = cx.each(async |source| history(watch(source).await?).await).await?;
+        let mut events: Vec<_> = nodes.into_iter().flat_map(|(_, events)| events).collect();
+        events.sort_by(|a, b| a.time.cmp(&b.time));
+        return out.lines(&out.sorted(events)?, |event| line(event, cx.is_cluster())).map(|_| ExitCode::SUCCESS);
     }
+    ensure!(!out.is_sorted(), "a stream cannot be sorted: add --since, or omit --sort-by");
+    match cx.chosen().await? {
+        Some(source) => follow(watch(&source).await?, out).await,
+        None => merge(cx.each(watch).await?, out).await,
+    }
+}
+
+/// Applies the filters that nodes do not evaluate.
+fn selected(batches: Batches, filter: &Filter) -> Batches {
+    if filter.selections.is_empty() {
+        return batches;
+    }
+    let filter = filter.clone();
+    let select = move |mut events: Vec<v1::FlowEvent>| {
+        events.retain(|event| event.lost.is_some() || serde_json::to_value(event).is_ok_and(|row| filter.selects(&row)));
+        events
+    };
+    batches.map_ok(select).boxed()
 }
 
 /// Parses a duration into whole seconds, at least 1.
@@ -58,26 +86,16 @@ pub(super) fn seconds(text: &str) -> Result<u32, String> {
     Ok(crate::settings::duration(text)?.as_secs().clamp(1, u32::MAX.into()) as u32)
 }
 
-/// Prints the histories of nodes in time order.
-///
-/// # Errors
-/// A node fails.
-pub(super) async fn history(
-    nodes: impl IntoIterator<Item = Batches>,
-    with_node: bool,
-    out: &Printer,
-) -> Result<ExitCode> {
-    let events = tokio::time::timeout(HISTORY_TIMEOUT, select_all(nodes).try_concat()).await;
-    let mut events = events.ok().context("timed out: nodes of Skep 0.2 have no flow history")??;
-    events.sort_by(|a, b| a.time.cmp(&b.time));
-    out.lines(&events, |event| line(event, with_node)).map(|_| ExitCode::SUCCESS)
+async fn history(batches: Batches) -> Result<Vec<v1::FlowEvent>> {
+    let events = tokio::time::timeout(HISTORY_TIMEOUT, batches.try_concat()).await;
+    events.ok().context("timed out: nodes of Skep 0.2 have no flow history")?
 }
 
 /// Prints the events of one node until the user interrupts.
 ///
 /// # Errors
 /// The node stops.
-pub(super) async fn follow(mut batches: Batches, out: &Printer) -> Result<ExitCode> {
+async fn follow(mut batches: Batches, out: &Printer) -> Result<ExitCode> {
     loop {
         let batch = tokio::select! {
             _ = tokio::signal::ctrl_c() => return Ok(ExitCode::SUCCESS),
@@ -95,7 +113,7 @@ pub(super) async fn follow(mut batches: Batches, out: &Printer) -> Result<ExitCo
 ///
 /// # Errors
 /// The last node has stopped.
-pub(super) async fn merge(nodes: Vec<(String, Batches)>, out: &Printer) -> Result<ExitCode> {
+async fn merge(nodes: Vec<(String, Batches)>, out: &Printer) -> Result<ExitCode> {
     let mut merged = Merged::new(nodes);
     loop {
         let events = tokio::select! {

@@ -1,19 +1,18 @@
 //! `skep net explain --live`: traces the datapath's decisions for one real connection.
 
-use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use futures::StreamExt as _;
 use jiff::{SignedDuration, Timestamp};
 use skep_clock::InstantExt as _;
 use skep_observe::{full_name, port_name, v1};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::explain::ExplainArgs;
-use super::flows::{Merged, end};
-use super::output::Printer;
-use super::remote::RemoteNode;
+use super::flows::{Batches, Merged, end};
+use super::context::{Context, ask};
 use super::source::Source;
 
 /// Timeout for connecting to the other nodes.
@@ -26,11 +25,8 @@ const DATAGRAM_FLOW_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// The node is unreachable, or does not know the source.
 pub(super) async fn follow(
-    source: &mut Source,
-    args: &ExplainArgs,
-    out: &Printer,
-    kubeconfig: Option<&Path>,
-) -> Result<ExitCode> {
+cx: &Context, args: &ExplainArgs) -> Result<ExitCode> {
+let (source, out) = (cx.source().await?, &cx.out);
     let config: v1::Config = source.get("config", &[]).await?;
     let target = Target::new(&args.destination, &source.services(true).await?, &config);
     let pod = match args.source.as_str() {
@@ -45,7 +41,7 @@ pub(super) async fn follow(
     };
     let own = source.status().await?.node;
     let mut nodes = Vec::new();
-    match timeout(NODE_TIMEOUT, RemoteNode::flows_of_others(kubeconfig, &own, &wanted)).await {
+    match timeout(NODE_TIMEOUT, flows_of_others(cx, &own, &wanted)).await {
         Ok(Ok(others)) => nodes.extend(others),
         Ok(Err(error)) => eprintln!("skep: failed to watch other nodes; tracing only {own}: {error:#}"),
         Err(_) => eprintln!("skep: the API server is not responding; tracing only node {own}"),
@@ -80,6 +76,17 @@ pub(super) async fn follow(
             }
         }
     }
+}
+
+/// Follows the flows of all nodes but `own`, and reports those that are unreachable.
+async fn flows_of_others(cx: &Context, own: &str, wanted: &v1::WatchFlowsRequest) -> Result<Vec<(String, Batches)>> {
+    let mut nodes = cx.all_nodes().await?;
+    ensure!(nodes.iter().any(|(name, _)| name == own), "the kubeconfig is for another cluster");
+    nodes.retain(|(name, _)| name != own);
+    let watch = async |source: &Source| source.watch_flows(wanted.clone()).await;
+    let answers: Vec<_> = ask(&nodes, &watch).collect().await;
+    let report = |error: &anyhow::Error| eprintln!("skep: {error:#}");
+    Ok(answers.into_iter().filter_map(|(name, batches)| Some((name, batches.inspect_err(report).ok()?))).collect())
 }
 
 async fn wait(until: Option<Instant>) {

@@ -1,17 +1,19 @@
 //! Prints tables, JSON, YAML and jsonpath output.
 
 use std::cell::RefCell;
+use std::cmp::Ordering;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 use std::str::FromStr;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
 use serde::Serialize;
-use skep_jsonpath::Template;
+use skep_jsonpath::{JsonPath, Template};
 use skep_observe::v1;
 
 use super::filter::Filter;
-use super::table::Text;
+use super::table::{Text, printable_lines};
 
 /// An output format.
 #[derive(Clone, Debug)]
@@ -45,6 +47,7 @@ impl FromStr for Format {
 pub(crate) struct Printer {
     format: Format,
     filter: Filter,
+    sort_by: Option<JsonPath>,
     /// The previous output, with `--watch`.
     last: Option<RefCell<String>>,
 }
@@ -52,29 +55,63 @@ pub(crate) struct Printer {
 impl Printer {
     /// Returns a printer without filters or `--watch`.
     pub(crate) fn new_plain(format: Format) -> Self {
-        Printer::new(format, Filter::default(), false)
+        Printer::new(format, None, false)
     }
 
     /// With `watch`, the printer prints only output that has changed.
-    pub(super) fn new(format: Format, filter: Filter, watch: bool) -> Self {
-        Printer { format, filter, last: watch.then(RefCell::default) }
+    pub(super) fn new(format: Format, sort_by: Option<JsonPath>, watch: bool) -> Self {
+        Printer { format, filter: Filter::default(), sort_by, last: watch.then(RefCell::default) }
     }
 
     /// Whether the output is a table, so that fields without a column need not be fetched.
     pub(super) fn is_table(&self) -> bool {
-        matches!(self.format, Format::Table | Format::Wide) && self.filter.is_empty()
+        matches!(self.format, Format::Table | Format::Wide) && self.keeps_rows()
+    }
+
+    pub(super) fn is_wide(&self) -> bool {
+        matches!(self.format, Format::Wide)
+    }
+
+    pub(super) fn is_sorted(&self) -> bool {
+        self.sort_by.is_some()
+    }
+
+    fn keeps_rows(&self) -> bool {
+        self.filter.is_empty() && !self.is_sorted()
+    }
+
+    pub(super) fn set_filter(&mut self, filter: Filter) {
+        self.filter = filter;
     }
 
     pub(crate) fn rows<T: Serialize + Clone>(&self, rows: &[T], table: fn(&[T]) -> Text) -> Result<ExitCode> {
-        if self.filter.is_empty() {
-            return self.print(&rows, || table(rows));
+        let chosen = self.choose(rows.to_vec())?;
+        self.print(&chosen, || table(&chosen))
+    }
+
+    /// Filters and sorts rows.
+    pub(super) fn choose<T: Serialize>(&self, rows: Vec<T>) -> Result<Vec<T>> {
+        if self.keeps_rows() {
+            return Ok(rows);
         }
         let values: Vec<_> =
             rows.iter().map(serde_json::to_value).collect::<Result<_, _>>().context("encode as JSON")?;
         self.filter.check(&values)?;
-        let matching = rows.iter().zip(&values).filter(|(_, value)| self.filter.matches(value));
-        let chosen: Vec<T> = matching.map(|(row, _)| row.clone()).collect();
-        self.print(&chosen, || table(&chosen))
+        self.sorted(rows.into_iter().zip(values).filter(|(_, value)| self.filter.matches(value)).map(|(row, _)| row))
+    }
+
+    /// Applies `--sort-by`.
+    pub(super) fn sorted<T: Serialize>(&self, rows: impl IntoIterator<Item = T>) -> Result<Vec<T>> {
+        let Some(path) = &self.sort_by else { return Ok(rows.into_iter().collect()) };
+        let mut keyed = Vec::new();
+        for row in rows {
+            let value = serde_json::to_value(&row).context("encode as JSON")?;
+            keyed.push((path.find(&value).first().copied().cloned(), row));
+        }
+        let is_found = keyed.is_empty() || keyed.iter().any(|(key, _)| key.is_some());
+        ensure!(is_found, "no row has the field of --sort-by: see the fields with -o json");
+        keyed.sort_by(|a, b| compare(a.0.as_ref().unwrap_or(&Value::Null), b.0.as_ref().unwrap_or(&Value::Null)));
+        Ok(keyed.into_iter().map(|(_, row)| row).collect())
     }
 
     pub(crate) fn one<T: Serialize>(&self, value: &T, table: fn(&T) -> Text) -> Result<ExitCode> {
@@ -88,7 +125,7 @@ impl Printer {
 
     fn line_text<T: Serialize>(&self, value: &T, text: impl FnOnce() -> String) -> Result<String> {
         Ok(match &self.format {
-            Format::Table | Format::Wide => text(),
+            Format::Table | Format::Wide => printable_lines(&text()),
             Format::Json => serde_json::to_string(value).context("encode as JSON")?,
             Format::Yaml => format!("---\n{}", yaml(value)?.trim_end()),
             Format::JsonPath(template) => template.render(&serde_json::to_value(value).context("encode as JSON")?),
@@ -110,7 +147,8 @@ impl Printer {
         self.filter.flows(verdicts)
     }
 
-    fn print<T: Serialize>(&self, value: &T, table: impl FnOnce() -> Text) -> Result<ExitCode> {
+    /// Prints a value without filtering it.
+    pub(super) fn print<T: Serialize>(&self, value: &T, table: impl FnOnce() -> Text) -> Result<ExitCode> {
         let text = match &self.format {
             Format::Table => table().render(false),
             Format::Wide => table().render(true),
@@ -132,6 +170,18 @@ impl Printer {
     }
 }
 
+/// Orders null first, then numbers and addresses by value, and all else as text.
+pub(super) fn compare(a: &Value, b: &Value) -> Ordering {
+    let address = |text: &str| text.split('/').next()?.parse::<std::net::IpAddr>().ok();
+    let rank = |value: &Value| (!value.is_null(), !value.is_number(), !value.is_string());
+    match (a, b) {
+        _ if a == b => Ordering::Equal,
+        (Value::Number(a), Value::Number(b)) => a.as_f64().partial_cmp(&b.as_f64()).unwrap_or(Ordering::Equal),
+        (Value::String(a), Value::String(b)) => (address(a), a).cmp(&(address(b), b)),
+        _ => rank(a).cmp(&rank(b)).then_with(|| a.to_string().cmp(&b.to_string())),
+    }
+}
+
 fn yaml<T: Serialize>(value: &T) -> Result<String> {
     serde_saphyr::to_string(value).context("encode as YAML")
 }
@@ -143,5 +193,21 @@ fn write(text: &str) -> Result<bool> {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
         Err(error) => Err(error).context("write to standard output"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn numbers_and_addresses_sort_by_value() {
+        let rows = [json!({"port": 100, "ip": "10.0.0.10"}), json!({"port": 20, "ip": "10.0.0.9"})];
+        let sort = |path: &str| Printer::new(Format::Json, Some(path.parse().unwrap()), false).choose(rows.to_vec());
+        assert_eq!(sort(".port").unwrap()[0], rows[1]);
+        assert_eq!(sort("{.ip}").unwrap()[0], rows[1]);
+        sort("prot").unwrap_err();
     }
 }

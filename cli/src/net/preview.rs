@@ -11,7 +11,8 @@ use skep_netstream::report::{Denied, PREFIX, PREVIEW_MANAGER, Preview, Suggestio
 
 use super::cluster::{get, send};
 use super::flows::seconds;
-use super::{Printer, Text, remote, table};
+use super::context::Context;
+use super::{Text, table};
 
 /// Arguments of `skep net policy preview`.
 #[derive(clap::Args)]
@@ -42,33 +43,30 @@ pub(super) struct SuggestArgs {
 
 #[derive(clap::Args)]
 struct Scope {
-    /// The namespace of the NetworkPolicies [default: the kubeconfig's].
-    #[arg(short, long)]
-    namespace: Option<String>,
     /// Include the connections that have ended within this time.
     #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = seconds)]
     since: u32,
 }
 
-pub(super) async fn preview(kubeconfig: Option<&Path>, out: &Printer, args: &PreviewArgs) -> Result<ExitCode> {
-    let client = remote::client(kubeconfig).await?;
-    let (namespace, mut policies) = (args.scope.namespace(&client), Vec::new());
+pub(super) async fn preview(cx: &Context, args: &PreviewArgs) -> Result<ExitCode> {
+    let client = cx.client()?;
+    let (namespace, mut policies) = (cx.api_namespace()?, Vec::new());
     for file in &args.files {
         for object in read(file).with_context(|| format!("read {}", file.display()))? {
-            policies.push(admit(&client, namespace, object).await.with_context(|| file.display().to_string())?);
+            policies.push(admit(&client, &namespace, object).await.with_context(|| file.display().to_string())?);
         }
     }
     let request = http::Request::post(format!("/{PREFIX}/preview/{}", args.scope.since));
     let Preview { denied, is_partial, notes } = send(&client, request.body(serde_json::to_vec(&policies)?)?).await?;
     warn(&notes);
     ensure!(!(is_partial && denied.is_empty()), "no result, because not all connections were checked");
-    out.rows(&denied, denied_table)?;
+    cx.out.rows(&denied, denied_table)?;
     Ok(if denied.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-pub(super) async fn suggest(kubeconfig: Option<&Path>, out: &Printer, args: &SuggestArgs) -> Result<ExitCode> {
-    let client = remote::client(kubeconfig).await?;
-    let namespace = args.scope.namespace(&client);
+pub(super) async fn suggest(cx: &Context, args: &SuggestArgs) -> Result<ExitCode> {
+    let client = cx.client()?;
+    let namespace = cx.api_namespace()?;
     let Suggestion { policies, mut notes } = get(&client, &format!("suggest/{namespace}/{}", args.scope.since)).await?;
     notes.extend((policies.len() == 1).then(|| format!("no connections were seen in namespace {namespace}")));
     warn(&notes);
@@ -76,13 +74,7 @@ pub(super) async fn suggest(kubeconfig: Option<&Path>, out: &Printer, args: &Sug
         let each = list["items"].as_array().into_iter().flatten().filter_map(|it| serde_saphyr::to_string(it).ok());
         Text::Plain(each.collect::<Vec<_>>().join("---\n"))
     };
-    out.one(&json!({"apiVersion": "v1", "kind": "List", "items": policies}), documents)
-}
-
-impl Scope {
-    fn namespace<'a>(&'a self, client: &'a Client) -> &'a str {
-        self.namespace.as_deref().unwrap_or(client.default_namespace())
-    }
+    cx.out.one(&json!({"apiVersion": "v1", "kind": "List", "items": policies}), documents)
 }
 
 /// The objects in a file's documents and lists.

@@ -3,12 +3,15 @@
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
+use std::io::ErrorKind;
+use std::os::unix::net::UnixStream;
 
 use anyhow::{Context as _, Result, bail};
 use futures::StreamExt as _;
 use serde::de::DeserializeOwned;
 use skep_observe::v1::inspect_client::InspectClient;
-use skep_observe::{Inspector, Surroundings, connect, explain, pin_dir, read, v1};
+use skep_observe::{Inspector, Surroundings, connect, explain, pin_dir, v1};
 use tonic::transport::Channel;
 
 use super::flows::Batches;
@@ -18,17 +21,18 @@ use super::remote::RemoteNode;
 const STATE_ROOT: &str = "/var/lib/skep";
 const SOCKET: &str = "run/skep.sock";
 
+#[derive(Clone)]
 pub(super) enum Source {
     Daemon(InspectClient<Channel>),
     /// Pinned maps. Interface names are unknown, because they belong to the node's namespace.
-    Pins(Box<Inspector>),
+    Pins(Arc<Inspector>),
     /// Another node, reached through the API server.
     Remote(RemoteNode),
 }
 
 impl Source {
     /// # Errors
-    /// There is no node or more than one, or the node is not running and left no pinned maps.
+    /// The node is not running and left no pinned maps.
     pub(super) async fn open(socket: Option<&Path>, name: Option<&str>) -> Result<Self> {
         let socket = match (socket, name) {
             (Some(socket), _) => socket.to_owned(),
@@ -36,7 +40,7 @@ impl Source {
                 let found = sockets().into_iter().find(|socket| node_of(socket).as_deref() == Some(name));
                 found.unwrap_or_else(|| Path::new(STATE_ROOT).join(name).join(SOCKET))
             }
-            (None, None) => only_socket()?,
+            (None, None) => bail!("no node found: {}", local_hint()),
         };
         if let Ok(mut client) = connect(&socket).await
             && answers(&mut client).await
@@ -46,7 +50,7 @@ impl Source {
         let name = name.map(str::to_owned).or_else(|| node_of(&socket));
         if let Some(kernel) = name.and_then(|name| Inspector::open(&pin_dir(&name)).ok()) {
             eprintln!("skep: cannot reach the daemon at {}; showing the pinned maps", socket.display());
-            return Ok(Source::Pins(Box::new(kernel)));
+            return Ok(Source::Pins(Arc::new(kernel)));
         }
         bail!(
             "cannot reach a node at {}: start it with `skep up`, or pass its socket with --socket (requires root)",
@@ -54,23 +58,17 @@ impl Source {
         )
     }
 
-    pub(super) async fn status(&mut self) -> Result<v1::Status> {
-        match self {
-            Source::Daemon(client) => {
-                Ok(client.get_status(v1::GetStatusRequest {}).await.map_err(node_error)?.into_inner())
-            }
-            Source::Pins(kernel) => Ok(read::status(kernel)?),
-            Source::Remote(node) => node.get("status").await,
-        }
-    }
+    pub(super) async fn status(&self) -> Result<v1::Status> {
+self.get("status", &[]).await
+}
 
     /// Returns the JSON for a noun.
-    pub(super) async fn json(&mut self, noun: &str, query: &[(&str, &str)]) -> Result<String> {
+    pub(super) async fn json(&self, noun: &str, query: &[(&str, &str)]) -> Result<String> {
         let owned = || query.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         match self {
             Source::Daemon(client) => {
                 let request = v1::GetRequest { noun: noun.to_owned(), query: owned().collect() };
-                Ok(client.get(request).await.map_err(node_error)?.into_inner().json)
+                Ok(client.clone().get(request).await.map_err(node_error)?.into_inner().json)
             }
             Source::Pins(kernel) if noun == "explain" => {
                 let text =
@@ -83,6 +81,12 @@ impl Source {
                 let answer = explain(kernel, &Surroundings::default(), &|_, _| Vec::new(), &request)?;
                 serde_json::to_string(&answer).context("encode as JSON")
             }
+            Source::Pins(_) if noun == "route" => {
+                bail!("cannot reach the daemon: run `ip route list proto 213` in the node's network namespace")
+            }
+            Source::Pins(_) if noun == "verify" => {
+                bail!("cannot reach the daemon, which has the desired state: start the node with `skep up`")
+            }
             Source::Pins(kernel) => {
                 let found = skep_observe::get(kernel, noun, &owned().collect(), false)?;
                 found.with_context(|| format!("cannot reach the daemon, which `skep net {noun}` requires"))
@@ -92,103 +96,20 @@ impl Source {
     }
 
     /// Returns the rows for a noun.
-    pub(super) async fn get<T: DeserializeOwned>(&mut self, noun: &str, query: &[(&str, &str)]) -> Result<T> {
+    pub(super) async fn get<T: DeserializeOwned>(&self, noun: &str, query: &[(&str, &str)]) -> Result<T> {
         serde_json::from_str(&self.json(noun, query).await?).with_context(|| format!("decode the response for {noun}"))
     }
 
     /// Returns the Services. `brief` omits their backends.
-    pub(super) async fn services(&mut self, brief: bool) -> Result<Vec<v1::Service>> {
-        match self {
-            Source::Daemon(client) => {
-                let request = v1::ListServicesRequest { brief };
-                Ok(client.list_services(request).await.map_err(node_error)?.into_inner().services)
-            }
-            Source::Pins(kernel) if brief => Ok(read::services_briefly(kernel)?),
-            Source::Pins(kernel) => Ok(read::services(kernel, None)?),
-            Source::Remote(node) => node.get("service").await,
-        }
-    }
-
-    pub(super) async fn endpoints(&mut self) -> Result<Vec<v1::Endpoint>> {
-        match self {
-            Source::Daemon(client) => {
-                Ok(client.list_endpoints(v1::ListEndpointsRequest {}).await.map_err(node_error)?.into_inner().endpoints)
-            }
-            Source::Pins(kernel) => Ok(read::endpoints(kernel, false)?),
-            Source::Remote(node) => node.get("endpoint").await,
-        }
-    }
-
-    pub(super) async fn remotes(&mut self) -> Result<Vec<v1::Remote>> {
-        match self {
-            Source::Daemon(client) => {
-                Ok(client.list_remotes(v1::ListRemotesRequest {}).await.map_err(node_error)?.into_inner().remotes)
-            }
-            Source::Pins(kernel) => Ok(read::remotes(kernel)?),
-            Source::Remote(node) => node.get("ipcache").await,
-        }
-    }
-
-    pub(super) async fn routes(&mut self) -> Result<Vec<v1::Route>> {
-        match self {
-            Source::Daemon(client) => {
-                Ok(client.list_routes(v1::ListRoutesRequest {}).await.map_err(node_error)?.into_inner().routes)
-            }
-            Source::Pins(_) => {
-                bail!("cannot reach the daemon: run `ip route list proto 213` in the node's network namespace")
-            }
-            Source::Remote(node) => node.get("route").await,
-        }
-    }
-
-    pub(super) async fn maps(&mut self) -> Result<Vec<v1::Map>> {
-        match self {
-            Source::Daemon(client) => {
-                Ok(client.list_maps(v1::ListMapsRequest {}).await.map_err(node_error)?.into_inner().maps)
-            }
-            Source::Pins(kernel) => Ok(read::maps(kernel)?),
-            Source::Remote(node) => node.get("map").await,
-        }
-    }
-
-    pub(super) async fn programs(&mut self) -> Result<Vec<v1::Program>> {
-        match self {
-            Source::Daemon(client) => {
-                Ok(client.list_programs(v1::ListProgramsRequest {}).await.map_err(node_error)?.into_inner().programs)
-            }
-            Source::Pins(kernel) => Ok(read::programs(kernel, false)?),
-            Source::Remote(node) => node.get("prog").await,
-        }
-    }
-
-    pub(super) async fn policy(&mut self) -> Result<Vec<v1::PolicyRow>> {
-        match self {
-            Source::Daemon(client) => {
-                Ok(client.list_policy(v1::ListPolicyRequest {}).await.map_err(node_error)?.into_inner().rows)
-            }
-            Source::Pins(kernel) => Ok(read::policy(kernel)?),
-            Source::Remote(node) => node.get("policy").await,
-        }
-    }
-
-    pub(super) async fn identities(&mut self) -> Result<Vec<v1::Identity>> {
-        match self {
-            Source::Daemon(client) => Ok(client
-                .list_identities(v1::ListIdentitiesRequest {})
-                .await
-                .map_err(node_error)?
-                .into_inner()
-                .identities),
-            Source::Pins(kernel) => Ok(read::identities(kernel)?),
-            Source::Remote(node) => node.get("identity").await,
-        }
-    }
+    pub(super) async fn services(&self, brief: bool) -> Result<Vec<v1::Service>> {
+self.get("service", brief.then_some(("brief", "true")).as_slice()).await
+}
 
     /// Deletes the tracked connections of a target, or all, and returns them.
-    pub(super) async fn delete_connections(&mut self, target: Option<String>) -> Result<Vec<v1::Connection>> {
+    pub(super) async fn delete_connections(&self, target: Option<String>) -> Result<Vec<v1::Connection>> {
         match self {
             Source::Daemon(client) => {
-                let reply = client.delete_connections(v1::DeleteConnectionsRequest { target }).await;
+                let reply = client.clone().delete_connections(v1::DeleteConnectionsRequest { target }).await;
                 Ok(reply.map_err(node_error)?.into_inner().connections)
             }
             Source::Pins(kernel) => Ok(skep_observe::delete_connections(kernel, target.as_deref())?),
@@ -198,39 +119,25 @@ impl Source {
         }
     }
 
-    /// # Errors
-    /// The daemon is unreachable. Only the daemon knows the desired state.
-    pub(super) async fn verify(&mut self) -> Result<Vec<v1::Difference>> {
-        match self {
-            Source::Daemon(client) => {
-                Ok(client.verify(v1::VerifyRequest {}).await.map_err(node_error)?.into_inner().differences)
-            }
-            Source::Pins(_) => {
-                bail!("cannot reach the daemon, which has the desired state: start the node with `skep up`")
-            }
-            Source::Remote(node) => node.get("verify").await,
-        }
-    }
-
     /// Repairs the maps. Returns the remaining differences.
     ///
     /// # Errors
     /// The local daemon is unreachable.
-    pub(super) async fn repair(&mut self) -> Result<Vec<v1::Difference>> {
+    pub(super) async fn repair(&self) -> Result<Vec<v1::Difference>> {
         let Source::Daemon(client) = self else {
             bail!("repair requires the local daemon: run this command on the node");
         };
-        Ok(client.repair(v1::RepairRequest {}).await.map_err(node_error)?.into_inner().differences)
+        Ok(client.clone().repair(v1::RepairRequest {}).await.map_err(node_error)?.into_inner().differences)
     }
 
     /// Follows flows until the stream is dropped.
     ///
     /// # Errors
     /// The daemon is unreachable, or has no such pod or Service.
-    pub(super) async fn watch_flows(&mut self, wanted: v1::WatchFlowsRequest) -> Result<Batches> {
+    pub(super) async fn watch_flows(&self, wanted: v1::WatchFlowsRequest) -> Result<Batches> {
         match self {
             Source::Daemon(client) => {
-                let batches = client.watch_flows(wanted).await.map_err(node_error)?.into_inner();
+                let batches = client.clone().watch_flows(wanted).await.map_err(node_error)?.into_inner();
                 Ok(batches.map(|batch| Ok(batch.map_err(node_error)?.events)).boxed())
             }
             Source::Pins(_) => bail!("cannot reach the daemon, which reports the flows: start the node with `skep up`"),
@@ -239,11 +146,11 @@ impl Source {
     }
 
     /// Prints lines until the node stops, the output is closed, or the user interrupts.
-    pub(super) async fn debug(&mut self, out: &Printer) -> Result<ExitCode> {
+    pub(super) async fn debug(&self, out: &Printer) -> Result<ExitCode> {
         let Source::Daemon(client) = self else {
             bail!("debug output requires the local daemon: start the node with `skep up`");
         };
-        let mut lines = client.debug(v1::DebugRequest {}).await.map_err(node_error)?.into_inner();
+        let mut lines = client.clone().debug(v1::DebugRequest {}).await.map_err(node_error)?.into_inner();
         loop {
             let line = tokio::select! {
                 _ = tokio::signal::ctrl_c() => return Ok(ExitCode::SUCCESS),
@@ -278,18 +185,20 @@ fn sockets() -> Vec<PathBuf> {
     sockets
 }
 
-/// The socket of the only node on this machine.
-fn only_socket() -> Result<PathBuf> {
-    match sockets().as_slice() {
-        [] => {
-            bail!("no node found in {STATE_ROOT}: start one with `skep up`, or pass its socket with --socket")
-        }
-        [socket] => Ok(socket.clone()),
-        several => {
-            let names: Vec<String> = several.iter().filter_map(|socket| node_of(socket)).collect();
-            bail!("found several nodes in {STATE_ROOT}: choose one with --name {}", names.join(" or --name "));
-        }
+/// The socket of the only node on this machine, if the user may use it.
+pub(super) fn only_socket() -> Option<PathBuf> {
+    let [socket] = <[PathBuf; 1]>::try_from(sockets()).ok()?;
+    let is_denied = UnixStream::connect(&socket).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+    (!is_denied).then_some(socket)
+}
+
+/// Tells the user how to reach a node without the API server.
+pub(super) fn local_hint() -> String {
+    let names: Vec<String> = sockets().iter().filter_map(|socket| node_of(socket)).collect();
+    if names.is_empty() {
+        return "run it as root on a node, or pass the node's socket with --socket".to_owned();
     }
+    format!("choose a node of this machine with --name {}", names.join(" or --name "))
 }
 
 /// The node's name in STATE_ROOT/NAME/run/skep.sock.

@@ -15,14 +15,14 @@ pub(crate) enum Text {
 impl Text {
     pub(crate) fn render(self, wide: bool) -> String {
         let (columns, rows) = match self {
-            Text::Plain(text) => return text,
+            Text::Plain(text) => return printable_lines(&text),
             Text::Table(columns, rows) => (columns, rows),
         };
         let shown: Vec<usize> = (0..columns.len())
             .filter(|&at| wide || columns.get(at).is_some_and(|name| !name.starts_with('+')))
             .collect();
         let cells =
-            |row: &'_ [String]| -> Vec<String> { shown.iter().filter_map(|&at| row.get(at)).cloned().collect() };
+            |row: &'_ [String]| -> Vec<String> { shown.iter().filter_map(|&at| row.get(at)).map(|cell| printable(cell)).collect() };
         let header = shown.iter().filter_map(|&at| columns.get(at)).map(|name| name.trim_start_matches('+').to_owned());
         let lines: Vec<Vec<String>> =
             std::iter::once(header.collect()).chain(rows.iter().map(|row| cells(row))).collect();
@@ -30,6 +30,19 @@ impl Text {
         let widths: Vec<usize> = (0..shown.len()).map(|at| width(at).unwrap_or(0).max(1)).collect();
         lines.iter().map(|line| join(line, &widths)).collect::<Vec<_>>().join("\n")
     }
+}
+
+/// Escapes control characters, with which a tenant or a node could drive the user's terminal.
+pub(super) fn printable(text: &str) -> String {
+    if !text.contains(char::is_control) {
+        return text.to_owned();
+    }
+    text.chars().map(|one| if one.is_control() { one.escape_debug().to_string() } else { one.to_string() }).collect()
+}
+
+/// As [`printable`], but keeps line breaks.
+pub(super) fn printable_lines(text: &str) -> String {
+    text.split('\n').map(printable).collect::<Vec<_>>().join("\n")
 }
 
 /// Joins cells into a line, with numbers right-aligned.
@@ -139,19 +152,21 @@ pub(super) fn services(rows: &[v1::Service]) -> Text {
 pub(super) fn service_details(rows: &[v1::Service]) -> Text {
     let mut out = String::new();
     for one in rows {
+        // The merged row of several nodes has no ID and no row numbers.
+        let local = |text: String| if one.id == 0 { String::new() } else { text };
         let _ = writeln!(
             out,
-            "{}  {}/{}  {}, {}, id {}, {} active{}, {} terminating, rows from {}{}{}{}{}",
+            "{}  {}/{}  {}, {}{}, {} active{}, {} terminating{}{}{}{}{}",
             or_dash(&one.name),
             frontend(one),
             one.protocol,
             one.kind,
             one.scope,
-            one.id,
+local(format!(", id {}", one.id)),
             one.active,
             if one.ejected == 0 { String::new() } else { format!(", {} ejected", one.ejected) },
             one.terminating,
-            one.base,
+local(format!(", rows from {}", one.base)),
             if one.affinity_timeout_s == 0 {
                 String::new()
             } else {
@@ -166,7 +181,8 @@ pub(super) fn service_details(rows: &[v1::Service]) -> Text {
             let (row, weight) = (backend.row.to_string(), or_zero(backend.weight));
             vec![String::new(), row, address, state(backend), weight, count(backend.open), or_dash(&backend.pod)]
         };
-        let list = table(&["", "ROW", "BACKEND", "STATE", "WEIGHT", "OPEN", "POD"], one.backends.iter().map(row))
+        let number = if one.id == 0 { "+ROW" } else { "ROW" };
+let list = table(&["", number, "BACKEND", "STATE", "WEIGHT", "OPEN", "POD"], one.backends.iter().map(row))
             .render(false);
         let _ = writeln!(out, "{list}\n");
     }
@@ -331,6 +347,16 @@ pub(super) fn config(config: &v1::Config) -> Text {
     table(&["SETTING", "VALUE"], rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]))
 }
 
+/// One line for each node.
+pub(super) fn statuses(rows: &[v1::Status]) -> Text {
+    let row = |one: &v1::Status| {
+        let drops = one.counters.iter().filter(|it| it.drop).map(|it| it.packets).fold(0, u64::saturating_add);
+        let p99 = one.programming.as_ref().filter(|it| it.count > 0).map(|it| format!("{:.2} ms", it.p99_ms));
+        vec![one.node.clone(), or_dash(&one.version), format!("{:.0}s", one.uptime_s), one.services.to_string(), one.endpoints.to_string(), drops.to_string(), count(p99)]
+    };
+    table(&["NODE", "VERSION", "UP", "SERVICES", "ENDPOINTS", "DROPS", "CHANGE-P99"], rows.iter().map(row))
+}
+
 pub(super) fn status(status: &v1::Status) -> Text {
     let mut out = String::new();
     if !status.version.is_empty() {
@@ -379,6 +405,11 @@ pub(super) fn end(address: &str, port: u32) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn control_characters_are_escaped() {
+        assert_eq!(table(&["A"], [vec!["\x1b[2J\n".to_owned()]].into_iter()).render(false), "A\n\\u{1b}[2J\\n");
+    }
 
     #[test]
     fn service_stats_table() {

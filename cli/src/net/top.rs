@@ -59,7 +59,7 @@ struct Load {
 ///
 /// # Errors
 /// There is no terminal, or the node is unreachable.
-pub(super) async fn run(source: &mut Source) -> Result<ExitCode> {
+pub(super) async fn run(source: &Source) -> Result<ExitCode> {
     ensure!(stdout().is_terminal(), "top requires a terminal: use `skep net service stats` instead");
     // Query before switching screens, so that an error stays readable.
     let mut last: (Instant, Vec<v1::ServiceStats>) = (Instant::now(), source.get("service-stats", &[]).await?);

@@ -1,0 +1,361 @@
+//! The subcommands of `skep net`, and their groups in `--help`.
+
+use std::fmt::Write as _;
+use std::path::PathBuf;
+
+use clap::{Command, Subcommand};
+
+use super::explain::ExplainArgs;
+use super::flows::FlowsArgs;
+use super::object::Subject;
+use super::{capture, cluster, preview};
+
+/// The subcommands by task.
+const GROUPS: [(&str, &[&str]); 6] = [
+    ("Find a problem", &["check", "explain", "status", "verify"]),
+    ("Watch traffic", &["flows", "drops", "dns", "traffic", "top", "capture"]),
+    ("Look up state", &["service", "backend", "endpoint", "policy", "ct", "node"]),
+    ("Follow a change", &["wait", "lag"]),
+    ("Inspect eBPF", &["map", "prog"]),
+    ("Save and compare", &["bugreport", "diff"]),
+];
+
+#[derive(Subcommand)]
+pub(super) enum Noun {
+    /// Node overview: counters, and the latency from an endpoint change to the kernel.
+    Status,
+    /// Services: frontends, stats, Maglev tables, session affinity and history.
+    #[command(subcommand, visible_alias = "svc")]
+    Service(Service),
+    /// Backends: the entries that services point to.
+    #[command(subcommand)]
+    Backend(Lookup),
+    /// Endpoints: the pods of a node, and their interfaces.
+    #[command(subcommand, visible_alias = "ep")]
+    Endpoint(Lookup),
+    /// Node networking: prefixes, routes, neighbours, BGP, encryption and settings.
+    #[command(subcommand)]
+    Node(Node),
+    /// eBPF maps.
+    #[command(subcommand)]
+    Map(Map),
+    /// Loaded eBPF programs, and where they are attached.
+    #[command(subcommand)]
+    Prog(Prog),
+    /// Network policy: rules, identities, domain names, previews and suggestions.
+    #[command(subcommand)]
+    Policy(Policy),
+    /// Tracked connections: those that are translated per packet, or have a policy.
+    Ct(CtArgs),
+    /// Stream connections, refusals and drops, or show the recent ones.
+    Flows(FlowsArgs),
+    /// Capture the packets of a pod, a Service or an address on this node. Writes pcapng, with
+    /// packets before and after translation. Each packet's comment has the program's verdict.
+    Capture(capture::CaptureArgs),
+    /// Drops: the number of dropped packets and connections, by reason.
+    Drops,
+    /// Trace a connection through the datapath, and show each decision. The connection is
+    /// simulated, without side effects. With --live, trace a real one.
+    Explain(ExplainArgs),
+    /// Compare the kernel's maps and programs with the desired state. Exits with 1 if they differ.
+    Verify {
+        /// Repair the differences, after confirmation.
+        #[arg(long)]
+        repair: bool,
+        /// Do not prompt for confirmation.
+        #[arg(long, requires = "repair")]
+        yes: bool,
+    },
+    /// Wait until the last change of a Service or policy is in every kernel. Only Ready nodes
+    /// count.
+    Wait(cluster::WaitArgs),
+    /// The revision in each node's kernel, and the time from a commit to it. Slowest first.
+    Lag,
+    /// Live view of Services by connections, connection rate, refusals, retransmits and latency.
+    Top,
+    /// Write the output of all these commands to a tar archive. It contains no secrets.
+    Bugreport {
+        /// The archive [default: skep-net-NODE.tar].
+        #[arg(long, value_name = "FILE")]
+        file: Option<PathBuf>,
+    },
+    #[command(flatten)]
+    Alias(Alias),
+}
+
+#[derive(Subcommand)]
+pub(super) enum Lookup {
+    /// List all entries.
+    List,
+    /// Show entries by [NAMESPACE/]NAME[:PORT], svc/NAME, deploy/NAME, ADDRESS, ADDRESS:PORT,
+    /// ADDRESS:PORT/PROTOCOL, or identity ID.
+    Get {
+        /// The name, address or ID to look up.
+        target: String,
+    },
+}
+
+#[derive(Subcommand)]
+pub(super) enum Policy {
+    #[command(flatten)]
+    Rules(Lookup),
+    /// Identities: the IDs that policies use for pods and address blocks.
+    #[command(subcommand, visible_alias = "id")]
+    Identity(Lookup),
+    /// Domain names: the addresses that pods have resolved for the names in their policies.
+    #[command(subcommand)]
+    Fqdn(Lookup),
+    /// List the open and recent connections that the policies in files would deny. Changes nothing.
+    /// Exits with 1 if there are any.
+    Preview(preview::PreviewArgs),
+    /// Print the least NetworkPolicies that allow the open and recent connections of a namespace.
+    Suggest(preview::SuggestArgs),
+}
+
+#[derive(Subcommand)]
+pub(super) enum Service {
+    /// List all Services.
+    List,
+    /// Show Services by [NAMESPACE/]NAME[:PORT], svc/NAME, deploy/NAME, ADDRESS, ADDRESS:PORT or
+    /// ADDRESS:PORT/PROTOCOL.
+    Get {
+        /// The name or address to look up.
+        target: String,
+    },
+    /// Show stats of the Services with clients on this node: connections, refusals for lack of a
+    /// backend, retransmits, and connect latency in microseconds.
+    Stats,
+    /// Maglev tables: the number of slots per backend of a Service.
+    #[command(subcommand)]
+    Maglev(Lookup),
+    /// Session affinity: the last backend of each client.
+    #[command(subcommand)]
+    Affinity(Lookup),
+    /// Show the last changes of a Service and its EndpointSlices: revision, time and field manager.
+    History {
+        /// NAMESPACE/NAME, or NAME in the kubeconfig's namespace.
+        target: String,
+    },
+}
+
+#[derive(Subcommand)]
+pub(super) enum Prefix {
+    /// List all prefixes.
+    List,
+    /// Show prefixes by ADDRESS (longest prefix match), PREFIX or NODE.
+    Get {
+        /// The address, prefix or node to look up.
+        target: String,
+    },
+}
+
+#[derive(Subcommand)]
+pub(super) enum Ct {
+    #[command(flatten)]
+    Show(Connections),
+    /// Delete connections, and print them. Translated ones may break.
+    Delete {
+        /// ADDRESS or ADDRESS:PORT of any end, or a Service as NAMESPACE/NAME.
+        #[arg(required_unless_present = "all")]
+        target: Option<String>,
+        /// Delete all connections of the node.
+        #[arg(long, conflicts_with = "target")]
+        all: bool,
+    },
+}
+
+#[derive(Subcommand)]
+pub(super) enum Connections {
+    /// List all connections.
+    List,
+    /// Show connections by ADDRESS, ADDRESS:PORT, SERVICE, pod/NAME or deploy/NAME.
+    Get {
+        /// The address or Service to look up.
+        target: String,
+    },
+    /// Count connections by kind and state, and show the destinations that use most source ports.
+    #[command(visible_alias = "count")]
+    Stats,
+}
+
+#[derive(Subcommand)]
+pub(super) enum Map {
+    /// List all maps.
+    List,
+    /// Show the entries of one map.
+    Get {
+        /// The map's name.
+        map: String,
+    },
+    /// Follow changes until interrupted.
+    Events {
+        /// The map's name [default: all maps that only the daemon writes].
+        map: Option<String>,
+    },
+}
+
+#[derive(Subcommand)]
+pub(super) enum Prog {
+    /// List all programs.
+    List,
+    /// Sample the run count and run time of each program.
+    Stats {
+        /// The sampling interval, in seconds.
+        #[arg(long, default_value_t = 1.0, value_name = "SECONDS")]
+        interval: f32,
+    },
+    /// Follow the programs' debug output until interrupted. This slows the programs down.
+    Debug,
+}
+
+#[derive(Subcommand)]
+pub(super) enum List {
+    /// List all entries.
+    List,
+}
+
+#[derive(Subcommand)]
+pub(super) enum Node {
+    /// IP cache: the cluster's prefixes, their owners, and how packets reach them.
+    #[command(subcommand)]
+    Ipcache(Prefix),
+    /// Routes to pods in the node's routing table.
+    #[command(subcommand)]
+    Route(List),
+    /// BGP sessions, their BFD state, and the routes that they announce.
+    #[command(subcommand)]
+    Bgp(List),
+    /// WireGuard peers: the state of the traffic to each node, and its last handshake.
+    Encryption,
+    /// Neighbour table: the MAC addresses of other hosts.
+    #[command(subcommand)]
+    Neigh(List),
+    /// Datapath configuration.
+    Config,
+}
+
+#[derive(clap::Args)]
+pub(super) struct CtArgs {
+    /// With `list` and `get`, show only the connections that are translated.
+    #[arg(long, global = true)]
+    pub(super) nat: bool,
+    #[command(subcommand)]
+    pub(super) verb: Ct,
+}
+
+// Short spellings, which `--help` does not list.
+#[derive(Subcommand)]
+pub(super) enum Alias {
+    #[command(subcommand, hide = true)]
+    Maglev(Lookup),
+    #[command(subcommand, hide = true)]
+    Affinity(Lookup),
+    #[command(subcommand, hide = true, alias = "id")]
+    Identity(Lookup),
+    #[command(subcommand, hide = true)]
+    Fqdn(Lookup),
+    #[command(subcommand, hide = true)]
+    Nat(Connections),
+    #[command(subcommand, hide = true)]
+    Ipcache(Prefix),
+    #[command(subcommand, hide = true)]
+    Route(List),
+    #[command(subcommand, hide = true)]
+    Neigh(List),
+    #[command(subcommand, hide = true)]
+    Bgp(List),
+    #[command(hide = true)]
+    Encryption,
+    #[command(hide = true)]
+    Config,
+    #[command(hide = true)]
+    Debug,
+}
+
+impl Noun {
+    pub(super) fn without_aliases(self) -> Self {
+        let Noun::Alias(alias) = self else { return self };
+        match alias {
+Alias::Maglev(verb) => Noun::Service(Service::Maglev(verb)),
+Alias::Affinity(verb) => Noun::Service(Service::Affinity(verb)),
+Alias::Identity(verb) => Noun::Policy(Policy::Identity(verb)),
+Alias::Fqdn(verb) => Noun::Policy(Policy::Fqdn(verb)),
+Alias::Ipcache(verb) => Noun::Node(Node::Ipcache(verb)),
+Alias::Route(verb) => Noun::Node(Node::Route(verb)),
+Alias::Neigh(verb) => Noun::Node(Node::Neigh(verb)),
+Alias::Bgp(verb) => Noun::Node(Node::Bgp(verb)),
+Alias::Encryption => Noun::Node(Node::Encryption),
+Alias::Config => Noun::Node(Node::Config),
+Alias::Nat(verb) => Noun::Ct(CtArgs { nat: true, verb: Ct::Show(verb) }),
+Alias::Debug => Noun::Prog(Prog::Debug),
+        }
+    }
+
+    /// What `-n` and `-l` select.
+    pub(super) fn subject(&self) -> Subject {
+        match self {
+            Noun::Service(Service::History { .. }) => Subject::Own,
+            Noun::Service(_) | Noun::Top => Subject::Services,
+            Noun::Policy(Policy::Rules(_)) => Subject::Identities,
+            Noun::Policy(Policy::Identity(_) | Policy::Fqdn(_)) | Noun::Endpoint(_) | Noun::Flows(_) => Subject::Pods,
+            Noun::Ct(CtArgs { verb: Ct::Show(Connections::Stats), .. }) => Subject::Nodes,
+            Noun::Ct(_) | Noun::Backend(_) => Subject::Addresses,
+            Noun::Status | Noun::Drops | Noun::Verify { .. } | Noun::Bugreport { .. } => Subject::Nodes,
+            Noun::Node(_) | Noun::Map(_) | Noun::Prog(_) => Subject::Nodes,
+            _ => Subject::Own,
+        }
+    }
+
+    /// The argument of `get`.
+    pub(super) fn target(&self) -> Option<&str> {
+        match self {
+            Noun::Backend(verb)
+            | Noun::Endpoint(verb)
+            | Noun::Service(Service::Maglev(verb) | Service::Affinity(verb))
+            | Noun::Policy(Policy::Rules(verb) | Policy::Identity(verb) | Policy::Fqdn(verb)) => verb.target(),
+            Noun::Service(Service::Get { target })
+            | Noun::Node(Node::Ipcache(Prefix::Get { target }))
+            | Noun::Ct(CtArgs { verb: Ct::Show(Connections::Get { target }), .. })
+            | Noun::Ct(CtArgs { verb: Ct::Delete { target: Some(target), .. }, .. }) => Some(target),
+            _ => None,
+        }
+    }
+}
+
+impl Lookup {
+    pub(super) fn target(&self) -> Option<&str> {
+        match self {
+            Lookup::List => None,
+            Lookup::Get { target } => Some(target),
+        }
+    }
+}
+
+/// The layout of `skep net --help`, because clap cannot group subcommands.
+pub(super) fn help_template() -> String {
+    let all = Noun::augment_subcommands(Command::new("net"));
+    let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for (title, names) in GROUPS {
+        let _ = writeln!(text, "\n{title}:");
+        for command in names.iter().filter_map(|name| all.find_subcommand(name)) {
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            let _ = writeln!(text, "  {:10} {}", command.get_name(), about.split(". ").next().unwrap_or_default());
+        }
+    }
+    text + "\nOptions:\n{options}{after-help}"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_subcommand_is_in_one_group() {
+        let all = Noun::augment_subcommands(Command::new("net"));
+        let mut shown: Vec<&str> = all.get_subcommands().filter(|it| !it.is_hide_set()).map(Command::get_name).collect();
+        let mut grouped = GROUPS.map(|(_, names)| names).concat();
+        shown.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(shown, grouped);
+    }
+}

@@ -1,0 +1,335 @@
+//! What every command gets: the nodes to ask, the API client, the namespace and the printer.
+
+use std::cell::{Cell, OnceCell};
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::pin::pin;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use futures::{Stream, StreamExt as _};
+use kube::Client;
+
+use super::merge::{Merger, Row};
+use super::remote::{self, RemoteNode};
+use super::source::{self, Source};
+use super::{Printer, Text};
+
+/// Nodes that `skep net` asks at a time. The others wait.
+#[doc(alias = "limit")]
+const NODES_AT_ONCE_MAX: usize = 16;
+/// The exit code if the answer lacks some nodes.
+const EXIT_PARTIAL: u8 = 3;
+
+/// The flags that choose the nodes and the namespace.
+#[derive(Clone, Debug, Default, clap::Args)]
+#[command(next_help_heading = "Scope")]
+pub(super) struct Place {
+    /// Ask all nodes through the API server, and merge equal answers. This is the default unless
+    /// exactly one node runs on this machine.
+    #[arg(long, global = true, conflicts_with_all = ["node", "name"])]
+    cluster: bool,
+    /// Ask this node through the API server.
+    #[arg(long, global = true, value_name = "NAME", conflicts_with = "name")]
+    node: Option<String>,
+    /// Ask the node of this name that runs on this machine.
+    #[arg(long, global = true)]
+    name: Option<String>,
+    /// Path to the node's socket [default: the local node's, /var/lib/skep/NAME/run/skep.sock].
+    #[arg(long, env = "SKEP_SOCKET", global = true, value_name = "FILE")]
+    socket: Option<PathBuf>,
+    /// The kubeconfig of the cluster to ask [default: the one that kubectl uses].
+    #[arg(long, global = true, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+    /// The kubeconfig context of the cluster to ask.
+    #[arg(long, global = true, value_name = "NAME")]
+    context: Option<String>,
+    /// Show only this namespace, and look up names in it [default: the kubeconfig context's, unless
+    /// it is `default` or the node is local].
+    #[arg(short, long, global = true)]
+    namespace: Option<String>,
+    /// Show all namespaces.
+    #[arg(short = 'A', long, global = true)]
+    all_namespaces: bool,
+    /// Label selector, e.g. app=web. It selects Services in their tables, nodes in tables without
+    /// namespaces, and otherwise pods.
+    #[arg(short = 'l', long, global = true)]
+    selector: Option<String>,
+    /// How long to wait for each node of the cluster.
+    #[arg(long, global = true, default_value = "30s", value_name = "DURATION",
+        value_parser = crate::settings::duration)]
+    request_timeout: Duration,
+}
+
+/// The state of one invocation. Connections are opened on first use.
+pub(super) struct Context {
+    pub(super) out: Printer,
+    /// The argument of `get`, unless it became a part of the filter.
+    pub(super) target: Option<String>,
+    /// Whether the label selector is for nodes.
+    pub(super) selects_nodes: bool,
+    place: Place,
+    client: OnceCell<Client>,
+    chosen: tokio::sync::OnceCell<Source>,
+    names_node: bool,
+    is_partial: Cell<bool>,
+}
+
+impl Context {
+    pub(super) fn new(mut place: Place, out: Printer) -> Self {
+        let names_node = !place.cluster && (place.node.is_some() || place.name.is_some() || place.socket.is_some());
+        if !names_node && !place.cluster {
+            // The local node may belong to another cluster than the one that the user names.
+            place.socket = source::only_socket().filter(|_| place.kubeconfig.is_none() && place.context.is_none());
+            place.cluster = place.socket.is_none();
+        }
+        let (client, chosen, is_partial) = Default::default();
+        Self { out, target: None, selects_nodes: false, place, client, chosen, names_node, is_partial }
+    }
+
+    /// # Errors
+    /// There is no valid kubeconfig.
+    pub(super) fn client(&self) -> Result<Client> {
+        if let Some(client) = self.client.get() {
+            return Ok(client.clone());
+        }
+        let client = remote::client(self.place.kubeconfig.as_deref(), self.place.context.clone())?;
+        Ok(self.client.get_or_init(|| client).clone())
+    }
+
+    /// The namespace to show, or `None` for all.
+    pub(super) fn namespace(&self) -> Option<&str> {
+        self.given_namespace().filter(|_| !self.place.all_namespaces)
+    }
+
+    /// The namespace of names without one.
+    pub(super) fn default_namespace(&self) -> String {
+        self.given_namespace().unwrap_or("default").to_owned()
+    }
+
+    /// As [`Context::default_namespace`], for commands that only ask the API server.
+    pub(super) fn api_namespace(&self) -> Result<String> {
+        let client = self.client()?;
+        Ok(self.place.namespace.as_deref().unwrap_or(client.default_namespace()).to_owned())
+    }
+
+    fn given_namespace(&self) -> Option<&str> {
+        if self.place.namespace.is_some() || !(self.place.cluster || self.place.node.is_some()) {
+            return self.place.namespace.as_deref();
+        }
+        self.client().ok()?;
+        self.client.get().map(Client::default_namespace).filter(|name| *name != "default")
+    }
+
+    pub(super) fn selector(&self) -> Option<&str> {
+        self.place.selector.as_deref()
+    }
+
+    /// Adds the namespace to `NAME` and `NAME:PORT`.
+    pub(super) fn qualify(&self, text: &str) -> String {
+        let first = text.split('/').next().unwrap_or(text);
+        let is_address = first.parse::<IpAddr>().is_ok() || first.parse::<SocketAddr>().is_ok();
+        let host = text.split(':').next().unwrap_or(text);
+        if is_address || host == "node" || host.contains(['/', '[']) {
+            return text.to_owned();
+        }
+        format!("{}/{text}", self.default_namespace())
+    }
+
+    /// The argument of `get`, with its namespace.
+    pub(super) fn target(&self) -> Option<String> {
+        self.target.as_deref().map(|text| self.qualify(text))
+    }
+
+    /// Whether all nodes are asked.
+    pub(super) fn is_cluster(&self) -> bool {
+        self.place.cluster
+    }
+
+    /// Whether the user chose a node.
+    pub(super) fn names_node(&self) -> bool {
+        self.names_node
+    }
+
+    /// The node to ask, or `None` for the cluster.
+    pub(super) async fn chosen(&self) -> Result<Option<Source>> {
+        if self.is_cluster() {
+            return Ok(None);
+        }
+        let open = async {
+            match &self.place.node {
+                Some(name) => self.node(name).await,
+                None => Source::open(self.place.socket.as_deref(), self.place.name.as_deref()).await,
+            }
+        };
+        Ok(Some(self.chosen.get_or_try_init(|| open).await?.clone()))
+    }
+
+    /// The node of a command that needs exactly one.
+    pub(super) async fn source(&self) -> Result<Source> {
+        self.chosen().await?.with_context(|| format!("this command needs one node: {}", source::local_hint()))
+    }
+
+    /// A node that is reached through the API server.
+    pub(super) async fn node(&self, name: &str) -> Result<Source> {
+        Ok(Source::Remote(RemoteNode::new(self.client()?, name)))
+    }
+
+    /// The nodes of the cluster, by name.
+    pub(super) async fn all_nodes(&self) -> Result<Vec<(String, Source)>> {
+        let client = self.client()?;
+        let names = remote::node_names(&client, self.selector().filter(|_| self.selects_nodes)).await?;
+        Ok(names.into_iter().map(|name| (name.clone(), Source::Remote(RemoteNode::new(client.clone(), &name)))).collect())
+    }
+
+    /// The chosen node, whose name may be empty, or else all nodes.
+    pub(super) async fn sources(&self) -> Result<Vec<(String, Source)>> {
+        if let Some(source) = self.chosen().await? {
+            return Ok(vec![(self.place.node.clone().or_else(|| self.place.name.clone()).unwrap_or_default(), source)]);
+        }
+        let nodes = self.all_nodes().await.map_err(|error| match self.client.get() {
+            Some(_) => error,
+            None => anyhow!("{}; without a kubeconfig, {}", crate::describe(&error), source::local_hint()),
+        })?;
+        ensure!(!nodes.is_empty(), "no nodes found: see `kubectl get nodes --show-labels`");
+        Ok(nodes)
+    }
+
+    /// Asks each of [`Context::sources`], and reports those that fail.
+    ///
+    /// # Errors
+    /// No node answers.
+    pub(super) async fn each<T>(&self, read: impl AsyncFn(&Source) -> Result<T>) -> Result<Vec<(String, T)>> {
+        let mut answers = Vec::new();
+        self.for_each(read, |node, answer| {
+            answers.push((node, answer));
+            Ok(())
+        })
+        .await?;
+        answers.sort_by(|a, b| a.0.cmp(&b.0));
+        Ok(answers)
+    }
+
+    /// As [`Context::each`], but hands over each answer when it arrives.
+    async fn for_each<T>(
+        &self,
+        read: impl AsyncFn(&Source) -> Result<T>,
+        mut take: impl FnMut(String, T) -> Result<()>,
+    ) -> Result<()> {
+        let (sources, timeout) = (self.sources().await?, self.place.request_timeout);
+        if let ([(node, source)], false) = (sources.as_slice(), self.is_cluster()) {
+            return take(node.clone(), read(source).await?);
+        }
+        let timed = async |source: &Source| match tokio::time::timeout(timeout, read(source)).await {
+            Ok(answer) => answer,
+            Err(_) => Err(anyhow!("timed out after {timeout:?}: see --request-timeout")),
+        };
+        let (mut answers, mut failed) = (pin!(ask(&sources, &timed)), Vec::new());
+        while let Some((node, answer)) = answers.next().await {
+            match answer {
+                Ok(answer) => take(node, answer)?,
+                Err(error) => failed.push((node, error)),
+            }
+        }
+        failed.sort_by(|a, b| a.0.cmp(&b.0));
+        if let Some((_, error)) = failed.first().filter(|_| failed.len() == sources.len()) {
+            bail!("failed on every node: {}", crate::describe(error));
+        }
+        failed.iter().for_each(|(node, error)| self.report_missing(node, error));
+        Ok(())
+    }
+
+    /// Tells the user that the output lacks a node.
+    pub(super) fn report_missing(&self, node: &str, error: &anyhow::Error) {
+        self.is_partial.set(true);
+        eprintln!("skep: no answer from node {node}: {}", super::table::printable(&crate::describe(error)));
+    }
+
+    /// The exit code of a command that returned `code`. Forgets the nodes that did not answer.
+    pub(super) fn exit_code(&self, code: ExitCode) -> ExitCode {
+        if self.is_partial.take() && code == ExitCode::SUCCESS { ExitCode::from(EXIT_PARTIAL) } else { code }
+    }
+
+    /// Prints the rows of a noun.
+    pub(super) async fn list<T: Row>(
+        &self,
+        noun: &str,
+        query: &[(&str, &str)],
+        table: fn(&[T]) -> Text,
+    ) -> Result<ExitCode> {
+        self.rows(async |source| source.get(noun, query).await, table).await
+    }
+
+    /// Prints the rows of the chosen node, or the merged rows of all nodes.
+    pub(super) async fn rows<T: Row>(
+        &self,
+        read: impl AsyncFn(&Source) -> Result<Vec<T>>,
+        table: fn(&[T]) -> Text,
+    ) -> Result<ExitCode> {
+        self.show(&self.collect(read).await?, table)
+    }
+
+    /// Prints a noun that is one object. For the cluster, it is a list of the distinct answers.
+    pub(super) async fn one<T: Row>(&self, noun: &str, query: &[(&str, &str)], text: fn(&T) -> Text) -> Result<ExitCode> {
+        if let Some(source) = self.chosen().await? {
+            return self.out.one(&source.get(noun, query).await?, text);
+        }
+        let rows = self.collect(async |source| Ok(vec![source.get::<T>(noun, query).await?])).await?;
+        self.show(&rows, |rows| Text::Plain(rows.iter().map(|row| text(row).render(self.out.is_wide())).collect()))
+    }
+
+    /// Reads, merges, filters and sorts rows.
+    pub(super) async fn collect<T: Row>(&self, read: impl AsyncFn(&Source) -> Result<Vec<T>>) -> Result<Rows<T>> {
+        if let Some(source) = self.chosen().await? {
+            return Ok(Rows { rows: self.out.choose(read(&source).await?)?, merged: None });
+        }
+        let mut merger = Merger::default();
+        self.for_each(read, |node, rows| merger.add(node, &rows)).await?;
+        let mut merged = merger.finish::<T>(self.is_partial.get());
+        merged.rows = self.out.choose(merged.rows)?;
+        Ok(Rows { rows: merged.decode()?, merged: Some(merged) })
+    }
+
+    /// Prints the result of [`Context::collect`].
+    pub(super) fn show<T: Row>(&self, rows: &Rows<T>, table: impl Fn(&[T]) -> Text) -> Result<ExitCode> {
+        match &rows.merged {
+            Some(merged) => self.out.print(&merged.rows, || merged.text(&rows.rows, table, self.out.is_wide())),
+            None => self.out.print(&rows.rows, || table(&rows.rows)),
+        }
+    }
+}
+
+/// Rows that are ready to be printed.
+pub(super) struct Rows<T> {
+    pub(super) rows: Vec<T>,
+    merged: Option<super::merge::Merged>,
+}
+
+/// Asks several nodes at a time, and yields their answers as they arrive.
+pub(super) fn ask<T, F: AsyncFn(&Source) -> Result<T>>(
+    sources: &[(String, Source)],
+    read: &F,
+) -> impl Stream<Item = (String, Result<T>)> {
+    futures::stream::iter(sources)
+        .map(move |(node, source)| async move { (node.clone(), read(source).await) })
+        .buffer_unordered(NODES_AT_ONCE_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::net::Format;
+
+    #[test]
+    fn only_bare_names_get_the_namespace() {
+        let place = Place { namespace: Some("shop".to_owned()), cluster: true, ..Place::default() };
+        let cx = Context::new(place, Printer::new_plain(Format::Table));
+        for bare in ["web", "web:http", "web:53/UDP"] {
+            assert_eq!(cx.qualify(bare), format!("shop/{bare}"));
+        }
+        for other in ["a/web:80", "10.0.0.1", "10.0.0.1:53/UDP", "fd00::1", "[fd00::1]:80", "node:30080"] {
+            assert_eq!(cx.qualify(other), other);
+        }
+    }
+}
