@@ -143,13 +143,13 @@ async fn lock() -> Result<Flock<File>> {
 
 /// Services and differences take time in a large cluster, and are only read `in_full`.
 async fn observe(socket: &std::path::Path, in_full: bool) -> Result<Datapath> {
-    let mut daemon = skep_observe::connect(socket).await?;
-    let remotes = daemon.list_remotes(v1::ListRemotesRequest {}).await?.into_inner().remotes;
-    let routes = daemon.list_routes(v1::ListRoutesRequest {}).await?.into_inner().routes;
+    let daemon = skep_observe::connect(socket).await?;
+    let remotes = skep_observe::fetch(&daemon, "ipcache", &[]).await?;
+    let routes = skep_observe::fetch(&daemon, "route", &[]).await?;
     let (mut differences, mut services) = Default::default();
     if in_full {
-        differences = daemon.verify(v1::VerifyRequest {}).await?.into_inner().differences;
-        services = daemon.list_services(v1::ListServicesRequest { brief: true }).await?.into_inner().services;
+        differences = skep_observe::fetch(&daemon, "verify", &[]).await?;
+        services = skep_observe::fetch(&daemon, "service", &[("brief", "true")]).await?;
     }
     Ok(Datapath { differences, remotes, routes, services })
 }

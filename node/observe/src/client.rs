@@ -3,8 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
+use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::v1::GetRequest;
 use crate::v1::inspect_client::InspectClient;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,4 +40,18 @@ pub async fn connect(socket: &Path) -> Result<InspectClient<Channel>, ClientErro
     let endpoint = endpoint.http2_keep_alive_interval(Duration::from_secs(1)).keep_alive_timeout(PING_TIMEOUT);
     let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).connect().await.map_err(unreachable)?;
     Ok(InspectClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
+}
+
+/// Returns the decoded rows of a noun.
+///
+/// # Errors
+/// The node fails, or its answer is not a `T`.
+pub async fn fetch<T: DeserializeOwned>(
+    client: &InspectClient<Channel>,
+    noun: &str,
+    query: &[(&str, &str)],
+) -> Result<T, Status> {
+    let query = query.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+    let reply = client.clone().get(GetRequest { noun: noun.to_owned(), query }).await?.into_inner();
+    serde_json::from_str(&reply.json).map_err(|error| Status::internal(format!("decode {noun}: {error}")))
 }

@@ -35,7 +35,7 @@ pub mod v1 {
     tonic::include_proto!("skep.inspect.v1");
 }
 
-pub use client::{ClientError, connect};
+pub use client::{ClientError, connect, fetch};
 pub use explain::{ExplainError, FindPod, explain, full_name, port_name};
 pub use export::FlowExport;
 pub use lookup::{Lookups, Resolution, TraceRoute};

@@ -30,6 +30,7 @@ const FULLEST: usize = 5;
 pub fn get(kernel: &Inspector, noun: &str, query: &Query, links: bool) -> Result<Option<String>, Error> {
     Ok(match noun {
         "status" => json(&read::status(kernel)?),
+        "service" if query.contains_key("brief") => json(&read::services_briefly(kernel)?),
         "service" => json(&read::services(kernel, None)?),
         "backend" => json(&read::backends(read::services(kernel, None)?)),
         "endpoint" => json(&read::endpoints(kernel, links)?),

@@ -291,7 +291,10 @@ impl InspectService {
         }
         match noun {
             "status" => return Ok(json(&self.status().await?).unwrap_or_default()),
-            "service" => return Ok(json(&self.read_counted(read::services).await?).unwrap_or_default()),
+            "backend" => return Ok(json(&read::backends(self.read_counted(read::services).await?)).unwrap_or_default()),
+            "service" if !query.contains_key("brief") => {
+                return Ok(json(&self.read_counted(read::services).await?).unwrap_or_default());
+            }
             "service-stats" => return Ok(json(&self.read_counted(read::service_stats).await?).unwrap_or_default()),
             "route" => return Ok(json(&self.routes().await?).unwrap_or_default()),
             "resolver" | "resolve" | "http-route" => {
@@ -362,65 +365,6 @@ impl InspectService {
 
 #[tonic::async_trait]
 impl Inspect for InspectService {
-    async fn get_status(&self, _: Request<v1::GetStatusRequest>) -> Result<Response<v1::Status>, Status> {
-        self.status().await.map(Response::new)
-    }
-
-    async fn list_services(
-        &self,
-        request: Request<v1::ListServicesRequest>,
-    ) -> Result<Response<v1::ListServicesReply>, Status> {
-        let services = match request.into_inner().brief {
-            true => self.read(read::services_briefly).await?,
-            false => self.read_counted(read::services).await?,
-        };
-        Ok(Response::new(v1::ListServicesReply { services }))
-    }
-
-    async fn list_endpoints(
-        &self,
-        _: Request<v1::ListEndpointsRequest>,
-    ) -> Result<Response<v1::ListEndpointsReply>, Status> {
-        let endpoints = self.read(|kernel| read::endpoints(kernel, true)).await?;
-        Ok(Response::new(v1::ListEndpointsReply { endpoints }))
-    }
-
-    async fn list_remotes(&self, _: Request<v1::ListRemotesRequest>) -> Result<Response<v1::ListRemotesReply>, Status> {
-        let remotes = self.read(read::remotes).await?;
-        Ok(Response::new(v1::ListRemotesReply { remotes }))
-    }
-
-    async fn list_routes(&self, _: Request<v1::ListRoutesRequest>) -> Result<Response<v1::ListRoutesReply>, Status> {
-        let routes = self.routes().await?;
-        Ok(Response::new(v1::ListRoutesReply { routes }))
-    }
-
-    async fn list_maps(&self, _: Request<v1::ListMapsRequest>) -> Result<Response<v1::ListMapsReply>, Status> {
-        let maps = self.read(read::maps).await?;
-        Ok(Response::new(v1::ListMapsReply { maps }))
-    }
-
-    async fn list_programs(
-        &self,
-        _: Request<v1::ListProgramsRequest>,
-    ) -> Result<Response<v1::ListProgramsReply>, Status> {
-        let programs = self.read(|kernel| read::programs(kernel, true)).await?;
-        Ok(Response::new(v1::ListProgramsReply { programs }))
-    }
-
-    async fn list_policy(&self, _: Request<v1::ListPolicyRequest>) -> Result<Response<v1::ListPolicyReply>, Status> {
-        let rows = self.read(read::policy).await?;
-        Ok(Response::new(v1::ListPolicyReply { rows }))
-    }
-
-    async fn list_identities(
-        &self,
-        _: Request<v1::ListIdentitiesRequest>,
-    ) -> Result<Response<v1::ListIdentitiesReply>, Status> {
-        let identities = self.read(read::identities).await?;
-        Ok(Response::new(v1::ListIdentitiesReply { identities }))
-    }
-
     async fn delete_connections(
         &self,
         request: Request<v1::DeleteConnectionsRequest>,
@@ -438,11 +382,6 @@ impl Inspect for InspectService {
     ) -> Result<Response<Self::WatchFlowsStream>, Status> {
         let batches = ReceiverStream::new(self.flows(request.into_inner()).await?);
         Ok(Response::new(batches.map(|events| Ok(v1::FlowEvents { events })).boxed()))
-    }
-
-    async fn verify(&self, _: Request<v1::VerifyRequest>) -> Result<Response<v1::VerifyReply>, Status> {
-        let differences = self.differences().await?;
-        Ok(Response::new(v1::VerifyReply { differences }))
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetReply>, Status> {

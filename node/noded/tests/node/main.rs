@@ -17,7 +17,7 @@ use std::time::Duration;
 use libtest_mimic::{Arguments, Failed, Trial};
 use skep_cri::{Cgroups, Client};
 use skep_noded::Options;
-use skep_observe::v1;
+use skep_observe::{fetch, v1};
 use skep_testkit::Netns;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -138,9 +138,8 @@ impl Running {
 }
 
 async fn services(place: &Place) -> Vec<v1::Service> {
-    let Ok(mut client) = skep_observe::connect(&place.socket()).await else { return Vec::new() };
-    let answer = client.list_services(v1::ListServicesRequest::default()).await;
-    answer.map(|answer| answer.into_inner().services).unwrap_or_default()
+    let Ok(client) = skep_observe::connect(&place.socket()).await else { return Vec::new() };
+    fetch(&client, "service", &[]).await.unwrap_or_default()
 }
 
 async fn journey(place: &Place) {
@@ -208,21 +207,21 @@ async fn dispatched(cri: &Client, from: &pod::Pod) {
 
 /// Checks what the CLI shows about the node.
 async fn shown(place: &Place) {
-    let mut client = skep_observe::connect(&place.socket()).await.unwrap();
+    let client = skep_observe::connect(&place.socket()).await.unwrap();
     let services = services(place).await;
     assert_eq!((services[0].name.as_str(), services[0].active), ("default/web:http", 1));
     assert_eq!(
         (services[0].backends[0].address.as_str(), services[0].backends[0].pod.as_str()),
         ("10.42.0.1", "test/a")
     );
-    let endpoints = client.list_endpoints(v1::ListEndpointsRequest {}).await.unwrap().into_inner().endpoints;
+    let endpoints: Vec<v1::Endpoint> = fetch(&client, "endpoint", &[]).await.unwrap();
     assert_eq!(endpoints.len(), 2);
     assert!(endpoints.iter().all(|one| one.link.starts_with("skp")), "{endpoints:?}");
-    let programs = client.list_programs(v1::ListProgramsRequest {}).await.unwrap().into_inner().programs;
+    let programs: Vec<v1::Program> = fetch(&client, "prog", &[]).await.unwrap();
     let attached: Vec<&str> = programs.iter().map(|one| one.attached.as_str()).collect();
     assert!(attached.contains(&format!("cgroup connect4 {}", place.cgroup()).as_str()), "{attached:?}");
     assert_eq!(attached.iter().filter(|one| one.contains(" ingress skp")).count(), 2, "{attached:?}");
-    let status = client.get_status(v1::GetStatusRequest {}).await.unwrap().into_inner();
+    let status: v1::Status = fetch(&client, "status", &[]).await.unwrap();
     assert_eq!((status.services, status.endpoints), (1, 2));
-    assert!(!client.list_maps(v1::ListMapsRequest {}).await.unwrap().into_inner().maps.is_empty());
+    assert!(!fetch::<Vec<v1::Map>>(&client, "map", &[]).await.unwrap().is_empty());
 }
