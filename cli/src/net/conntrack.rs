@@ -1,21 +1,34 @@
 //! Prints tracked connections and session affinity.
 
+use std::cell::Cell;
 use std::fmt::Write as _;
 use std::process::ExitCode;
 
-use anyhow::{Result, ensure};
-use skep_observe::v1;
+use anyhow::{Context as _, Result, ensure};
+use serde::Serialize;
+use skep_observe::{CONNECTION_COLUMNS, ConnectionPage, v1};
 
 use super::command::{Connections, Ct, CtArgs};
 use super::context::Context;
-use super::tables::show_found;
+use super::output::{Pages, write};
+use super::source::Source;
 use super::table::{Text, end, or_dash, table};
+use super::tables::show_found;
+
+/// A connection in a paged list, in the shape of a merged row.
+#[derive(Serialize)]
+struct OnNode<'a> {
+    #[serde(flatten)]
+    connection: &'a v1::Connection,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    nodes: Option<[&'a str; 1]>,
+}
 
 pub(super) async fn run(cx: &Context, args: &CtArgs) -> Result<ExitCode> {
     let (noun, resolved) = (if args.nat { "nat" } else { "ct" }, cx.target());
     let query: Vec<_> = resolved.iter().map(|target| ("target", target.as_str())).collect();
     match &args.verb {
-        Ct::Show(Connections::List) => cx.list(noun, &[], flows).await,
+        Ct::Show(Connections::List) => list(cx, noun).await,
         Ct::Show(Connections::Get { target }) => {
             let found = cx.collect(async |source| source.get(noun, &query).await).await?;
             show_found(cx, "ct", Some(target), &found, flows)
@@ -31,6 +44,62 @@ pub(super) async fn run(cx: &Context, args: &CtArgs) -> Result<ExitCode> {
             show_found(cx, "ct", target.as_deref(), &deleted, flows)
         }
     }
+}
+
+/// Lists small tables sorted and merged, and large ones node by node, a page at a time.
+async fn list(cx: &Context, noun: &str) -> Result<ExitCode> {
+    let Some(mut pages) = cx.out.pages() else { return cx.list(noun, &[], flows).await };
+    let is_large = Cell::new(false);
+    let read = async |source: &Source| {
+        let first = page(source, noun, &[("paged", "true")]).await?;
+        is_large.set(is_large.get() || first.next.is_some());
+        Ok(first.rows)
+    };
+    let small = cx.collect(read).await?;
+    if !is_large.get() {
+        return cx.show(&small, flows);
+    }
+    for (node, source) in cx.sources().await? {
+        match print_pages(cx, &mut pages, &source, noun, cx.is_cluster().then_some(node.as_str())).await {
+            Ok(true) => {}
+            Ok(false) => break,
+            Err(error) if cx.is_cluster() => cx.report_missing(&node, &error),
+            Err(error) => return Err(error),
+        }
+    }
+    pages.finish()
+}
+
+/// Returns `false` if the output was closed.
+async fn print_pages(
+    cx: &Context,
+    pages: &mut Pages<'_>,
+    source: &Source,
+    noun: &str,
+    node: Option<&str>,
+) -> Result<bool> {
+    let table = cx.out.is_table().then_some(("table", if cx.out.is_wide() { "wide" } else { "true" }));
+    let mut next = Some(0u32);
+    node.map(|node| pages.heading(node)).transpose()?;
+    while let Some(position) = next {
+        let text = position.to_string();
+        let query: Vec<_> = table.into_iter().chain([("continue", text.as_str())]).collect();
+        let page = page(source, noun, &query).await?;
+        ensure!(page.next.is_none_or(|next| next > position), "the node repeats a page of its connections");
+        let rows = cx.out.choose(page.rows)?;
+        let values: Vec<_> = rows.iter().map(|connection| OnNode { connection, nodes: node.map(|it| [it]) }).collect();
+        let is_open =
+            if page.table.is_empty() { pages.print(&values, || flows(&rows))? } else { write(page.table.trim_end())? };
+        if !is_open {
+            return Ok(false);
+        }
+        next = page.next;
+    }
+    Ok(true)
+}
+
+async fn page(source: &Source, noun: &str, query: &[(&str, &str)]) -> Result<ConnectionPage> {
+    ConnectionPage::decode(&source.json(noun, query).await?).context("decode the connections")
 }
 
 pub(super) fn affinity(rows: &[v1::Affinity]) -> Text {
@@ -61,19 +130,7 @@ pub(super) fn flows(rows: &[v1::Connection]) -> Text {
             one.kind.clone(),
         ]
     };
-    let columns = [
-        "PROTOCOL",
-        "SOURCE",
-        "DESTINATION",
-        "NEW-SOURCE",
-        "NEW-DESTINATION",
-        "STATE",
-        "EXPIRES",
-        "POLICY",
-        "SERVICE",
-        "+KIND",
-    ];
-    table(&columns, rows.iter().map(row))
+    table(&CONNECTION_COLUMNS, rows.iter().map(row))
 }
 
 /// Formats table usage, and the destinations that are closest to source port exhaustion.

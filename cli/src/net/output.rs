@@ -7,8 +7,8 @@ use std::process::ExitCode;
 use std::str::FromStr;
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::Value;
 use serde::Serialize;
+use serde_json::Value;
 use skep_jsonpath::{JsonPath, Template};
 use skep_observe::v1;
 
@@ -52,6 +52,49 @@ pub(crate) struct Printer {
     last: Option<RefCell<String>>,
 }
 
+/// Prints one list in parts.
+pub(super) struct Pages<'a> {
+    out: &'a Printer,
+    is_started: bool,
+}
+
+impl Pages<'_> {
+    /// Starts another table.
+    pub(super) fn heading(&mut self, text: &str) -> Result<()> {
+        if matches!(self.out.format, Format::Table | Format::Wide) {
+            self.is_started = false;
+            write(&printable_lines(&format!("{text}:")))?;
+        }
+        Ok(())
+    }
+
+    /// Returns `false` if the output was closed.
+    pub(super) fn print<T: Serialize>(&mut self, rows: &[T], table: impl FnOnce() -> Text) -> Result<bool> {
+        if rows.is_empty() {
+            return Ok(true);
+        }
+        let is_started = std::mem::replace(&mut self.is_started, true);
+        let text = match self.out.format {
+            Format::Json => {
+                let array = serde_json::to_string_pretty(rows).context("encode as JSON")?;
+                format!("{}{}", if is_started { ',' } else { '[' }, array.trim_matches(['[', ']']))
+            }
+            Format::Yaml => yaml(&rows)?,
+            _ => table().render(self.out.is_wide()).split_inclusive('\n').skip(is_started.into()).collect(),
+        };
+        write(text.trim_end())
+    }
+
+    pub(super) fn finish(self) -> Result<ExitCode> {
+        match (&self.out.format, self.is_started) {
+            (Format::Json, true) => write("]")?,
+            (Format::Json | Format::Yaml, false) => write("[]")?,
+            _ => true,
+        };
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
 impl Printer {
     /// Returns a printer without filters or `--watch`.
     pub(crate) fn new_plain(format: Format) -> Self {
@@ -66,6 +109,12 @@ impl Printer {
     /// Whether the output is a table, so that fields without a column need not be fetched.
     pub(super) fn is_table(&self) -> bool {
         matches!(self.format, Format::Table | Format::Wide) && self.keeps_rows()
+    }
+
+    /// `None` if the output needs all rows at once.
+    pub(super) fn pages(&self) -> Option<Pages<'_>> {
+        let needs_all = self.is_sorted() || self.last.is_some() || matches!(self.format, Format::JsonPath(_));
+        (!needs_all).then_some(Pages { out: self, is_started: false })
     }
 
     pub(super) fn is_wide(&self) -> bool {
@@ -187,7 +236,7 @@ fn yaml<T: Serialize>(value: &T) -> Result<String> {
 }
 
 /// Ignores a broken pipe, e.g. after a pager exits.
-fn write(text: &str) -> Result<bool> {
+pub(super) fn write(text: &str) -> Result<bool> {
     let mut out = io::stdout().lock();
     match writeln!(out, "{text}").and_then(|()| out.flush()) {
         Ok(()) => Ok(true),

@@ -13,6 +13,7 @@
 #![forbid(unsafe_code)]
 
 mod client;
+mod connections;
 mod dns;
 mod encryption;
 mod explain;
@@ -36,6 +37,7 @@ pub mod v1 {
 }
 
 pub use client::{ClientError, connect, fetch};
+pub use connections::{CONNECTION_COLUMNS, ConnectionPage};
 pub use explain::{ExplainError, FindPod, explain, full_name, port_name};
 pub use export::FlowExport;
 pub use lookup::{Lookups, Resolution, TraceRoute};

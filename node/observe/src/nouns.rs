@@ -40,10 +40,7 @@ pub fn get(kernel: &Inspector, noun: &str, query: &Query, links: bool) -> Result
         "policy" => json(&read::policy(kernel)?),
         "identity" => json(&read::identities(kernel)?),
         "fqdn" => json(&kernel.resolved()?.into_iter().map(resolved).collect::<Vec<_>>()),
-        "ct" | "nat" => {
-            let rows = connections(kernel, query.get("target").map(String::as_str))?.into_iter();
-            json(&rows.filter(|row| noun == "ct" || row.before != row.after).map(connection).collect::<Vec<_>>())
-        }
+        "ct" | "nat" => crate::connections::list(kernel, query, noun == "nat")?,
         "drops" => json(&read::drops(read::status(kernel)?)),
         "service-stats" => json(&read::service_stats(kernel, None)?),
         "affinity" => json(&kernel.affinity()?.into_iter().map(affinity).collect::<Vec<_>>()),
@@ -110,16 +107,12 @@ pub(crate) fn protocol(number: u8) -> String {
 /// # Errors
 /// The table cannot be read or written.
 pub fn delete_connections(kernel: &Inspector, target: Option<&str>) -> Result<Vec<v1::Connection>, Error> {
-    let rows = connections(kernel, target)?;
+    let rows = kernel.find_connections(|row| target.is_none_or(|target| row.matches(target)))?;
     kernel.delete_connections(&rows)?;
     Ok(rows.into_iter().map(connection).collect())
 }
 
-fn connections(kernel: &Inspector, target: Option<&str>) -> Result<Vec<ConnectionRow>, Error> {
-    Ok(kernel.connections()?.into_iter().filter(|row| target.is_none_or(|target| row.matches(target))).collect())
-}
-
-fn connection(row: ConnectionRow) -> v1::Connection {
+pub(crate) fn connection(row: ConnectionRow) -> v1::Connection {
     let [(source, source_port), (destination, destination_port)] = row.before.map(parts);
     let [(new_source, new_source_port), (new_destination, new_destination_port)] = row.after.map(parts);
     v1::Connection {
@@ -143,10 +136,13 @@ fn connection(row: ConnectionRow) -> v1::Connection {
 fn connection_stats(kernel: &Inspector) -> Result<v1::ConnectionStats, Error> {
     let config = kernel.config()?;
     let mut counts = BTreeMap::<_, u32>::new();
-    for row in kernel.connections()?.into_iter().map(connection) {
-        *counts.entry((row.kind, row.protocol, row.state)).or_default() += 1;
-    }
-    let count = |((kind, protocol, state), flows)| v1::ConnectionCount { kind, protocol, state, flows };
+    kernel.scan_connections(0, usize::MAX, |row| *counts.entry((row.kind, row.proto, row.state)).or_default() += 1)?;
+    let count = |((kind, proto, state), flows): ((&str, u8, &str), u32)| v1::ConnectionCount {
+        kind: kind.to_owned(),
+        protocol: protocol(proto),
+        state: state.to_owned(),
+        flows,
+    };
     let ports = |one: &SnatPorts| v1::ConnectionPorts {
         destination: format!("{}/{}", one.destination, protocol(one.proto)),
         ports: one.used,

@@ -88,13 +88,37 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn connections(&self) -> Result<Vec<ConnectionRow>, Error> {
+        self.find_connections(|_| true)
+    }
+
+    /// The wanted connections, sorted by destination.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn find_connections(&self, is_wanted: impl Fn(&ConnectionRow) -> bool) -> Result<Vec<ConnectionRow>, Error> {
+        let mut rows = Vec::new();
+        self.scan_connections(0, usize::MAX, |row| rows.extend(Some(row).filter(&is_wanted)))?;
+        rows.sort_unstable_by_key(|row| (row.before[1], row.before[0]));
+        Ok(rows)
+    }
+
+    /// Visits whole batches of connections from a hash bucket on, until it has seen `count`.
+    /// Returns the next bucket, or `None` at the end of the table.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn scan_connections(
+        &self,
+        bucket: u32,
+        count: usize,
+        mut visit: impl FnMut(ConnectionRow),
+    ) -> Result<Option<u32>, Error> {
         let names = self.names(NAME_SERVICE)?;
         let ends = |it: &Tuple| {
             [(it.src, it.src_port), (it.dst, it.dst_port)].map(|(ip, port)| SocketAddr::new(ip.into(), port.get()))
         };
-        let mut rows = Vec::new();
-        self.visit_connections(|row, entry, left| {
-            rows.push(ConnectionRow {
+        self.visit_buckets(bucket, count, |row, entry, left| {
+            visit(ConnectionRow {
                 proto: row.original.proto,
                 before: ends(&row.original),
                 after: ends(&entry.to),
@@ -112,9 +136,7 @@ impl Inspector {
                 expires_s: ((u64::from(left) << CT_TICK_BITS) / 1_000_000_000) as u32,
                 entry: *entry,
             });
-        })?;
-        rows.sort_unstable_by_key(|row| (row.before[1], row.before[0]));
-        Ok(rows)
+        })
     }
 
     /// The table's counters. They include expired connections that were not removed yet.
@@ -152,25 +174,40 @@ impl Inspector {
     }
 
     /// Calls `visit` with each connection's row, the entry of its client, and its remaining ticks.
-    pub(crate) fn visit_connections(&self, mut visit: impl FnMut(&CtRow, &CtEntry, u32)) -> Result<(), Error> {
+    pub(crate) fn visit_connections(&self, visit: impl FnMut(&CtRow, &CtEntry, u32)) -> Result<(), Error> {
+        self.visit_buckets(0, usize::MAX, visit).map(drop)
+    }
+
+    fn visit_buckets(
+        &self,
+        first: u32,
+        mut count: usize,
+        mut visit: impl FnMut(&CtRow, &CtEntry, u32),
+    ) -> Result<Option<u32>, Error> {
         if self.connection_counts()?.used == 0 {
-            return Ok(());
+            return Ok(None);
         }
         let rows = MappedRows::<CtRow>::open(&self.pins, &CONNTRACK, false)?;
-        let (timeouts, now, mut cursor) = (self.config()?.ct_timeouts, ticks(now_ns()), None);
-        loop {
-            let (batch, is_last) = self.maps.ct_index.next_batch(&mut cursor)?;
-            for (_, entry) in batch.iter().filter(|(_, entry)| entry.flags & CT_REPLY == 0) {
-                if let Some(row) = rows.get(entry.row).filter(|row| is_of(row.status, entry))
+        let (timeouts, now) = (self.config()?.ct_timeouts, ticks(now_ns()));
+        let mut cursor = Some(std::array::from_fn(|at| first.to_ne_bytes().get(at).copied().unwrap_or(0)));
+        while count > 0 {
+            let (mut batch, is_last) = self.maps.ct_index.next_batch(&mut cursor)?;
+            batch.retain(|(_, entry)| entry.flags & CT_REPLY == 0);
+            // In a loop of their own, the rows' cache misses overlap.
+            let found: Vec<_> = batch.iter().map(|(_, entry)| rows.get(entry.row)).collect();
+            for ((_, entry), row) in batch.iter().zip(found) {
+                if let Some(row) = row.filter(|row| is_of(row.status, entry))
                     && let Ok(left) = ticks_left(row.status, &timeouts, now).try_into()
                 {
                     visit(&row, entry, left);
                 }
             }
             if is_last {
-                return Ok(());
+                return Ok(None);
             }
+            count = count.saturating_sub(batch.len());
         }
+        Ok(cursor.and_then(|cursor| cursor.first_chunk().copied()).map(u32::from_ne_bytes))
     }
 }
 

@@ -1,0 +1,164 @@
+//! Lists the connection table in pages, so that no process holds all of it.
+
+use std::io::Write as _;
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+use skep_bpf::{ConnectionRow, Error, Inspector};
+
+use crate::nouns::{Query, connection, json, protocol};
+use crate::v1;
+
+/// Connections in a page, before filters. The last batch of the kernel may add more.
+const PAGE_ROWS: usize = 8_192;
+
+/// The columns of a table of connections. The last is only in wide tables.
+pub const CONNECTION_COLUMNS: [&str; 10] = [
+    "PROTOCOL",
+    "SOURCE",
+    "DESTINATION",
+    "NEW-SOURCE",
+    "NEW-DESTINATION",
+    "STATE",
+    "EXPIRES",
+    "POLICY",
+    "SERVICE",
+    "+KIND",
+];
+
+/// A part of the connection table, in no order. A connection that exists during the whole listing
+/// is in exactly one page, unless the table is resized.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct ConnectionPage {
+    /// The parameter `continue` for the next page; `None` on the last.
+    pub next: Option<u32>,
+    /// The connections, unless the request has the parameter `table`.
+    pub rows: Vec<v1::Connection>,
+    /// With `table`, a line of printable ASCII for each connection. The first page has the header.
+    pub table: String,
+}
+
+impl ConnectionPage {
+    /// Decodes a node's answer. An array is the only page.
+    ///
+    /// # Errors
+    /// It is neither an array of connections nor a valid page.
+    pub fn decode(text: &str) -> serde_json::Result<Self> {
+        if text.starts_with('[') {
+            return Ok(Self { rows: serde_json::from_str(text)?, ..Self::default() });
+        }
+        let page: Self = serde_json::from_str(text)?;
+        // Without an early exit, the compiler vectorizes this.
+        let is_printable = page.table.bytes().fold(true, |all, byte| all & matches!(byte, b'\n' | b' '..=b'~'));
+        if is_printable { Ok(page) } else { Err(serde::de::Error::custom("the table has control characters")) }
+    }
+}
+
+/// Answers `ct` and `nat` with a sorted array, or with a [`ConnectionPage`] if the query has
+/// `continue`. With `paged`, a large table yields an empty page that points to the first.
+pub(crate) fn list(kernel: &Inspector, query: &Query, only_nat: bool) -> Result<Option<String>, Error> {
+    let target = query.get("target");
+    let is_wanted =
+        |row: &ConnectionRow| (!only_nat || row.before != row.after) && target.is_none_or(|target| row.matches(target));
+    let Some(position) = query.get("continue").and_then(|text| text.parse().ok()) else {
+        if query.contains_key("paged") && kernel.connection_counts()?.used as usize > PAGE_ROWS {
+            return Ok(json(&ConnectionPage { next: Some(0), ..ConnectionPage::default() }));
+        }
+        return Ok(json(&kernel.find_connections(is_wanted)?.into_iter().map(connection).collect::<Vec<_>>()));
+    };
+    let (mut rows, has_ipv6) = (Vec::new(), !kernel.config()?.node_v6.is_none());
+    let mut table = query.get("table").map(|kind| Table::new(kind == "wide", has_ipv6));
+    if let (Some(table), 0) = (&mut table, position) {
+        table.header();
+    }
+    let next = kernel.scan_connections(position, PAGE_ROWS, |row| match &mut table {
+        _ if !is_wanted(&row) => {}
+        Some(table) => table.row(&row),
+        None => rows.push(connection(row)),
+    })?;
+    let table = table.and_then(|table| String::from_utf8(table.text).ok()).unwrap_or_default();
+    Ok(json(&ConnectionPage { next, rows, table }))
+}
+
+/// A table with fixed column widths. `core::fmt` would take most of a listing's time.
+struct Table {
+    text: Vec<u8>,
+    widths: Vec<usize>,
+    column: usize,
+    cell_start: usize,
+}
+
+impl Table {
+    fn new(is_wide: bool, has_ipv6: bool) -> Self {
+        let end = if has_ipv6 { 34 } else { 21 };
+        let widths = [8, end, end, end, end, 11, 7, 7].into_iter().chain(is_wide.then_some(32)).collect();
+        Self { text: Vec::with_capacity(PAGE_ROWS * 200), widths, column: 0, cell_start: 0 }
+    }
+
+    fn header(&mut self) {
+        for name in &CONNECTION_COLUMNS[..=self.widths.len()] {
+            self.word(name.trim_start_matches('+'));
+        }
+    }
+
+    fn row(&mut self, row: &ConnectionRow) {
+        self.word(&protocol(row.proto));
+        for end in row.before.iter().chain(&row.after) {
+            self.address(end);
+        }
+        self.word(row.state);
+        self.word(itoa::Buffer::new().format(row.expires_s));
+        self.word(row.verdict);
+        self.word(&row.service);
+        if self.column != 0 {
+            self.word(row.kind);
+        }
+    }
+
+    fn address(&mut self, end: &SocketAddr) {
+        match end {
+            SocketAddr::V4(end) => {
+                for (octet, separator) in end.ip().octets().into_iter().zip(*b"...:") {
+                    self.text.extend_from_slice(itoa::Buffer::new().format(octet).as_bytes());
+                    self.text.push(separator);
+                }
+            }
+            SocketAddr::V6(end) => drop(write!(self.text, "[{}]:", end.ip())),
+        }
+        self.word(itoa::Buffer::new().format(end.port()));
+    }
+
+    /// Ends a cell with a word.
+    fn word(&mut self, word: &str) {
+        self.text.extend_from_slice(if word.is_empty() { b"-" } else { word.as_bytes() });
+        if let Some(width) = self.widths.get(self.column) {
+            self.text.resize(self.text.len().max(self.cell_start + width) + 2, b' ');
+            self.column += 1;
+        } else {
+            self.text.push(b'\n');
+            self.column = 0;
+        }
+        self.cell_start = self.text.len();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_cannot_send_control_characters() {
+        let decode = |table| ConnectionPage::decode(&format!(r#"{{"next":7,"rows":[],"table":"{table}"}}"#));
+        assert_eq!(decode(r"a b\n").unwrap().table, "a b\n");
+        assert!(decode(r"a\u0007").unwrap_err().to_string().contains("control characters"));
+    }
+
+    #[test]
+    fn cells_are_padded_and_never_cut() {
+        let mut table = Table { widths: vec![16, 4], ..Table::new(false, false) };
+        table.address(&"10.0.200.1:80".parse().unwrap());
+        table.address(&"[fd00::1]:53".parse().unwrap());
+        table.word("");
+        assert_eq!(table.text, b"10.0.200.1:80     [fd00::1]:53  -\n");
+    }
+}
