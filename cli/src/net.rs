@@ -4,23 +4,23 @@ mod bugreport;
 mod capture;
 mod cluster;
 mod command;
-mod context;
-mod merge;
-mod object;
-mod tables;
 mod conntrack;
+mod context;
 mod events;
 mod explain;
 mod filter;
 mod find;
 mod flows;
 mod live;
+mod merge;
+mod object;
 mod output;
 mod policy;
 mod preview;
 mod remote;
 mod source;
 mod table;
+mod tables;
 mod top;
 
 use std::process::ExitCode;
@@ -91,6 +91,7 @@ pub(crate) fn run(args: NetArgs) -> Result<ExitCode> {
 async fn answer(args: NetArgs) -> Result<ExitCode> {
     let mut cx = Context::new(args.place, Printer::new(args.output, args.sort_by, args.watch));
     let noun = args.noun.without_aliases();
+    anyhow::ensure!(cx.selector().is_none() || noun.takes_selector(), "this command takes no label selector: omit -l");
     let run = async {
         loop {
             cx.select(args.filter.clone(), noun.subject(), noun.target()).await?;

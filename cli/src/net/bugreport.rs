@@ -70,7 +70,9 @@ pub(super) async fn run(cx: &Context, file: Option<&Path>) -> Result<ExitCode> {
             header.set_size(text.len() as u64);
             header.set_mode(0o644);
             header.set_mtime(jiff::Timestamp::now().as_second().unsigned_abs());
-            archive.append_data(&mut header, format!("{}/{file}", directory(&node)), text.as_bytes()).with_context(what)?;
+            archive
+                .append_data(&mut header, format!("{}/{file}", directory(&node)), text.as_bytes())
+                .with_context(what)?;
         }
     }
     archive.finish().with_context(what)?;

@@ -8,8 +8,8 @@ use kube::Client;
 use serde::de::DeserializeOwned;
 use skep_netstream::report::{HistoryEntry, Lag, NodeLag, PREFIX, Wait};
 
-use super::object::is_name;
 use super::context::Context;
+use super::object::is_name;
 use super::{Text, table};
 
 /// The timeout of one request.
@@ -89,7 +89,8 @@ pub(super) async fn wait(cx: &Context, args: &WaitArgs) -> Result<ExitCode> {
 }
 
 fn full_name(cx: &Context, target: &str) -> Result<String> {
-    let (path, default) = (["svc/", "service/"].iter().find_map(|kind| target.strip_prefix(kind)).unwrap_or(target), cx.api_namespace()?);
+    let (path, default) =
+        (["svc/", "service/"].iter().find_map(|kind| target.strip_prefix(kind)).unwrap_or(target), cx.api_namespace()?);
     let (namespace, name) = path.split_once('/').unwrap_or((&default, path));
     ensure!(is_name(namespace) && is_name(name), "invalid name {target:?}: expected NAMESPACE/NAME or NAME");
     Ok(format!("{namespace}/{name}"))

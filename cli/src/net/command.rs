@@ -276,18 +276,18 @@ impl Noun {
     pub(super) fn without_aliases(self) -> Self {
         let Noun::Alias(alias) = self else { return self };
         match alias {
-Alias::Maglev(verb) => Noun::Service(Service::Maglev(verb)),
-Alias::Affinity(verb) => Noun::Service(Service::Affinity(verb)),
-Alias::Identity(verb) => Noun::Policy(Policy::Identity(verb)),
-Alias::Fqdn(verb) => Noun::Policy(Policy::Fqdn(verb)),
-Alias::Ipcache(verb) => Noun::Node(Node::Ipcache(verb)),
-Alias::Route(verb) => Noun::Node(Node::Route(verb)),
-Alias::Neigh(verb) => Noun::Node(Node::Neigh(verb)),
-Alias::Bgp(verb) => Noun::Node(Node::Bgp(verb)),
-Alias::Encryption => Noun::Node(Node::Encryption),
-Alias::Config => Noun::Node(Node::Config),
-Alias::Nat(verb) => Noun::Ct(CtArgs { nat: true, verb: Ct::Show(verb) }),
-Alias::Debug => Noun::Prog(Prog::Debug),
+            Alias::Maglev(verb) => Noun::Service(Service::Maglev(verb)),
+            Alias::Affinity(verb) => Noun::Service(Service::Affinity(verb)),
+            Alias::Identity(verb) => Noun::Policy(Policy::Identity(verb)),
+            Alias::Fqdn(verb) => Noun::Policy(Policy::Fqdn(verb)),
+            Alias::Ipcache(verb) => Noun::Node(Node::Ipcache(verb)),
+            Alias::Route(verb) => Noun::Node(Node::Route(verb)),
+            Alias::Neigh(verb) => Noun::Node(Node::Neigh(verb)),
+            Alias::Bgp(verb) => Noun::Node(Node::Bgp(verb)),
+            Alias::Encryption => Noun::Node(Node::Encryption),
+            Alias::Config => Noun::Node(Node::Config),
+            Alias::Nat(verb) => Noun::Ct(CtArgs { nat: true, verb: Ct::Show(verb) }),
+            Alias::Debug => Noun::Prog(Prog::Debug),
         }
     }
 
@@ -304,6 +304,19 @@ Alias::Debug => Noun::Prog(Prog::Debug),
             Noun::Node(_) | Noun::Map(_) | Noun::Prog(_) => Subject::Nodes,
             _ => Subject::Own,
         }
+    }
+
+    /// Whether `-l` has a meaning.
+    pub(super) fn takes_selector(&self) -> bool {
+        !matches!(
+            self,
+            Noun::Wait(_)
+                | Noun::Lag
+                | Noun::Capture(_)
+                | Noun::Explain(_)
+                | Noun::Service(Service::History { .. })
+                | Noun::Policy(Policy::Preview(_) | Policy::Suggest(_))
+        )
     }
 
     /// The argument of `get`.
@@ -352,7 +365,8 @@ mod tests {
     #[test]
     fn each_subcommand_is_in_one_group() {
         let all = Noun::augment_subcommands(Command::new("net"));
-        let mut shown: Vec<&str> = all.get_subcommands().filter(|it| !it.is_hide_set()).map(Command::get_name).collect();
+        let mut shown: Vec<&str> =
+            all.get_subcommands().filter(|it| !it.is_hide_set()).map(Command::get_name).collect();
         let mut grouped = GROUPS.map(|(_, names)| names).concat();
         shown.sort_unstable();
         grouped.sort_unstable();

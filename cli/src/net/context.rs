@@ -180,7 +180,10 @@ impl Context {
     pub(super) async fn all_nodes(&self) -> Result<Vec<(String, Source)>> {
         let client = self.client()?;
         let names = remote::node_names(&client, self.selector().filter(|_| self.selects_nodes)).await?;
-        Ok(names.into_iter().map(|name| (name.clone(), Source::Remote(RemoteNode::new(client.clone(), &name)))).collect())
+        Ok(names
+            .into_iter()
+            .map(|name| (name.clone(), Source::Remote(RemoteNode::new(client.clone(), &name))))
+            .collect())
     }
 
     /// The chosen node, whose name may be empty, or else all nodes.
@@ -271,7 +274,12 @@ impl Context {
     }
 
     /// Prints a noun that is one object. For the cluster, it is a list of the distinct answers.
-    pub(super) async fn one<T: Row>(&self, noun: &str, query: &[(&str, &str)], text: fn(&T) -> Text) -> Result<ExitCode> {
+    pub(super) async fn one<T: Row>(
+        &self,
+        noun: &str,
+        query: &[(&str, &str)],
+        text: fn(&T) -> Text,
+    ) -> Result<ExitCode> {
         if let Some(source) = self.chosen().await? {
             return self.out.one(&source.get(noun, query).await?, text);
         }

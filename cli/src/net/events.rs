@@ -63,7 +63,9 @@ async fn poll(cx: &Context, maps: &[&str]) -> Result<ExitCode> {
         for (node, now) in cx.each(async |source| read(source, maps).await).await? {
             let shown = if cx.is_cluster() { node.as_str() } else { "" };
             let events = held.get(&node).map(|held| compare(shown, held, &now)).unwrap_or_default();
-            let line = |one: &Event| format!("{shown}  {:7}  {} {} = {}", one.event, one.map, one.key, one.value).trim_start().to_owned();
+            let line = |one: &Event| {
+                format!("{shown}  {:7}  {} {} = {}", one.event, one.map, one.key, one.value).trim_start().to_owned()
+            };
             if !cx.out.lines(&events, line)? {
                 return Ok(ExitCode::SUCCESS);
             }
@@ -84,7 +86,7 @@ async fn read(source: &Source, maps: &[&str]) -> Result<Entries> {
 
 fn compare(node: &str, held: &Entries, now: &Entries) -> Vec<Event> {
     let event = |event, (map, key): &(String, String), value: &String| Event {
-node: node.to_owned(),
+        node: node.to_owned(),
         event,
         map: map.clone(),
         key: key.clone(),
@@ -110,7 +112,8 @@ mod tests {
             let row = |(key, value): &(&str, &str)| (("SVC".to_owned(), (*key).to_owned()), (*value).to_owned());
             rows.iter().map(row).collect::<BTreeMap<_, _>>()
         };
-        let events = compare("", &map(&[("a", "1"), ("b", "1"), ("c", "1")]), &map(&[("b", "2"), ("c", "1"), ("d", "1")]));
+        let events =
+            compare("", &map(&[("a", "1"), ("b", "1"), ("c", "1")]), &map(&[("b", "2"), ("c", "1"), ("d", "1")]));
         let seen: Vec<(&str, &str)> = events.iter().map(|one| (one.event, one.key.as_str())).collect();
         assert_eq!(seen, [("removed", "a"), ("changed", "b"), ("added", "d")]);
     }

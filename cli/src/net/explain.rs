@@ -37,8 +37,7 @@ pub(super) struct ExplainArgs {
 ///
 /// # Errors
 /// The query to the first node fails.
-pub(super) async fn ask(
-cx: &Context, args: &ExplainArgs) -> Result<Vec<v1::Explanation>> {
+pub(super) async fn ask(cx: &Context, args: &ExplainArgs) -> Result<Vec<v1::Explanation>> {
     let question = v1::ExplainRequest {
         source: args.source.clone(),
         destination: args.destination.clone(),
@@ -64,9 +63,7 @@ async fn query_next_nodes(first: Option<&v1::Outcome>, cx: &Context) -> Vec<v1::
         && let Some(outcome) = answers.last().map_or(first, |answer| answer.outcome.as_ref()).cloned()
         && let Some(question) = outcome.question.filter(|_| !outcome.next.is_empty())
     {
-        let asked = async {
-cx.node(&outcome.next).await?.get::<v1::Explanation>("explain", &query(&question)).await
-        };
+        let asked = async { cx.node(&outcome.next).await?.get::<v1::Explanation>("explain", &query(&question)).await };
         match tokio::time::timeout(NODE_TIMEOUT, asked).await {
             Ok(Ok(answer)) => answers.push(answer),
             // The first response tells the user how to continue.

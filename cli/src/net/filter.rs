@@ -48,18 +48,26 @@ impl Selection {
             None if field.ends_with("namespace") => Some(text),
             None => text.strip_prefix("namespace ").or_else(|| Some(text.split_once('/')?.0)),
         };
-        self.names.contains(text) || self.names.contains(object) || (namespace.is_some() && namespace == self.namespace.as_deref())
+        self.names.contains(text)
+            || self.names.contains(object)
+            || (namespace.is_some() && namespace == self.namespace.as_deref())
     }
 }
 
 impl Filter {
     pub(super) fn is_empty(&self) -> bool {
-        self.service.is_none() && self.pod.is_none() && self.address.is_none() && self.port.is_none() && self.selections.is_empty()
+        self.service.is_none()
+            && self.pod.is_none()
+            && self.address.is_none()
+            && self.port.is_none()
+            && self.selections.is_empty()
     }
 
     /// Whether a row matches the selections.
     pub(super) fn selects(&self, row: &Value) -> bool {
-        self.selections.iter().all(|one| any(row, &|field, value| value.as_str().is_some_and(|text| one.has(field, text))))
+        self.selections
+            .iter()
+            .all(|one| any(row, &|field, value| value.as_str().is_some_and(|text| one.has(field, text))))
     }
 
     /// Converts the filter to a flow request, which the kernel evaluates.
@@ -141,7 +149,8 @@ mod tests {
 
     #[test]
     fn a_selection_matches_whole_names() {
-        let selection = Selection { namespace: Some("a".to_owned()), names: ["b/web", "fd00::5"].map(String::from).into() };
+        let selection =
+            Selection { namespace: Some("a".to_owned()), names: ["b/web", "fd00::5"].map(String::from).into() };
         for text in ["a/db:sql", "pods a{x.io/app=db}", "namespace a", "b/web:http (external)", "fd00::5"] {
             assert!(selection.has("name", text), "{text}");
         }
@@ -159,7 +168,7 @@ mod tests {
             pod: (!pod.is_empty()).then(|| pod.to_owned()),
             address: address.parse().ok(),
             port: (port != 0).then_some(port),
-selections: Vec::new(),
+            selections: Vec::new(),
         };
         for (fits, found) in [
             (filter("a/web", "", "", 0), true),

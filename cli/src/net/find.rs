@@ -17,6 +17,10 @@ pub(super) fn services(rows: Vec<v1::Service>, target: &str) -> Result<Vec<v1::S
     Ok(rows.into_iter().filter(|row| wanted.matches(row)).collect())
 }
 
+pub(super) fn is_service_name(target: &str) -> bool {
+    matches!(ServiceTarget::parse(target), Ok(ServiceTarget::Name(_)))
+}
+
 /// Selects by row, `ADDRESS`, `ADDRESS:PORT`, Service or pod.
 pub(super) fn backends(rows: Vec<v1::Backend>, target: &str) -> Vec<v1::Backend> {
     let is = |row: &v1::Backend| {

@@ -10,8 +10,8 @@ use skep_observe::v1;
 
 use super::context::Context;
 use super::filter::Filter;
-use super::source::Source;
 use super::output::Printer;
+use super::source::Source;
 
 /// Batches of events, until the node stops.
 pub(super) type Batches = BoxStream<'static, Result<Vec<v1::FlowEvent>>>;
@@ -75,7 +75,8 @@ fn selected(batches: Batches, filter: &Filter) -> Batches {
     }
     let filter = filter.clone();
     let select = move |mut events: Vec<v1::FlowEvent>| {
-        events.retain(|event| event.lost.is_some() || serde_json::to_value(event).is_ok_and(|row| filter.selects(&row)));
+        events
+            .retain(|event| event.lost.is_some() || serde_json::to_value(event).is_ok_and(|row| filter.selects(&row)));
         events
     };
     batches.map_ok(select).boxed()

@@ -10,9 +10,9 @@ use skep_clock::InstantExt as _;
 use skep_observe::{full_name, port_name, v1};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::context::{Context, ask};
 use super::explain::ExplainArgs;
 use super::flows::{Batches, Merged, end};
-use super::context::{Context, ask};
 use super::source::Source;
 
 /// Timeout for connecting to the other nodes.
@@ -24,9 +24,8 @@ const DATAGRAM_FLOW_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// The node is unreachable, or does not know the source.
-pub(super) async fn follow(
-cx: &Context, args: &ExplainArgs) -> Result<ExitCode> {
-let (source, out) = (cx.source().await?, &cx.out);
+pub(super) async fn follow(cx: &Context, args: &ExplainArgs) -> Result<ExitCode> {
+    let (source, out) = (cx.source().await?, &cx.out);
     let config: v1::Config = source.get("config", &[]).await?;
     let target = Target::new(&args.destination, &source.services(true).await?, &config);
     let pod = match args.source.as_str() {

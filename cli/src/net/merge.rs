@@ -100,7 +100,8 @@ impl Merged {
     pub(super) fn text<T: Row>(&self, decoded: &[T], table: impl Fn(&[T]) -> Text, wide: bool) -> Text {
         match table(decoded) {
             Text::Table(mut columns, mut lines) if lines.len() == self.rows.len() => {
-                let is_local = |name: &&str| !T::LOCAL.is_empty() && LOCAL_COLUMNS.contains(&name.trim_start_matches('+'));
+                let is_local =
+                    |name: &&str| !T::LOCAL.is_empty() && LOCAL_COLUMNS.contains(&name.trim_start_matches('+'));
                 for (line, row) in lines.iter_mut().zip(&self.rows) {
                     let mut names = columns.iter();
                     line.retain(|_| !names.next().is_some_and(is_local));

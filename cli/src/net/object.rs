@@ -59,14 +59,15 @@ impl Object {
     fn parse(text: &str, namespace: &str) -> Option<Self> {
         let (path, suffix) = text.split_at(text.find(':').unwrap_or(text.len()));
         let (kind, rest) = path.split_once('/')?;
+        // `services` and `jobs` are common names of namespaces.
         let kind = match kind.to_ascii_lowercase().trim_end_matches(".apps").trim_end_matches(".batch") {
-            "svc" | "service" | "services" => Kind::Service,
+            "svc" | "service" => Kind::Service,
             "po" | "pod" | "pods" => Kind::Pod,
             "deploy" | "deployment" | "deployments" => Kind::Deployment,
             "sts" | "statefulset" | "statefulsets" => Kind::StatefulSet,
             "ds" | "daemonset" | "daemonsets" => Kind::DaemonSet,
             "rs" | "replicaset" | "replicasets" => Kind::ReplicaSet,
-            "job" | "jobs" => Kind::Job,
+            "job" => Kind::Job,
             _ => return None,
         };
         let (namespace, name) = rest.split_once('/').unwrap_or((namespace, rest));
@@ -152,7 +153,8 @@ impl Context {
                 selections.push(Selection { namespace: None, names: services.iter().map(full_name).collect() });
             }
             (_, Some(selector), namespace) => {
-                selections.push(self.select_pods(&list::<Pod>(&self.client()?, namespace, selector).await?, subject).await?);
+                selections
+                    .push(self.select_pods(&list::<Pod>(&self.client()?, namespace, selector).await?, subject).await?);
             }
             (_, None, Some(namespace)) => selections.push(self.select_namespace(namespace, subject).await?),
         }
@@ -170,7 +172,9 @@ impl Context {
         }
         let selects_one = |service: &&Service| {
             let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref()).filter(|it| !it.is_empty());
-            selector.is_some_and(|it| pods.iter().any(|pod| it.iter().all(|(key, value)| pod.labels().get(key) == Some(value))))
+            selector.is_some_and(|it| {
+                pods.iter().any(|pod| it.iter().all(|(key, value)| pod.labels().get(key) == Some(value)))
+            })
         };
         let services: Vec<Service> = list(&client, Some(&object.namespace), "").await?;
         Ok(Selection { namespace: None, names: services.iter().filter(selects_one).map(full_name).collect() })
@@ -242,7 +246,7 @@ mod tests {
         assert_eq!(parse("svc/web:53/UDP"), Some((Kind::Service, "shop/web:53/UDP".to_owned())));
         assert_eq!(parse("deployment.apps/web"), Some((Kind::Deployment, "shop/web".to_owned())));
         assert_eq!(parse("pod/jobs/web-0"), Some((Kind::Pod, "jobs/web-0".to_owned())));
-        for other in ["web", "default/web", "10.0.0.0/8", "svc/", "svc/../secrets", "http://web/"] {
+        for other in ["web", "jobs/web", "10.0.0.0/8", "svc/", "svc/../secrets", "http://web/"] {
             assert_eq!(parse(other), None, "{other}");
         }
     }

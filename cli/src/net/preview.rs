@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use skep_netstream::report::{Denied, PREFIX, PREVIEW_MANAGER, Preview, Suggestion};
 
 use super::cluster::{get, send};
-use super::flows::seconds;
 use super::context::Context;
+use super::flows::seconds;
 use super::{Text, table};
 
 /// Arguments of `skep net policy preview`.

@@ -1,11 +1,11 @@
 //! Reads the rows from the node's daemon, from the pinned maps of a dead one, or from another node
 //! through the API server.
 
+use std::io::ErrorKind;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::io::ErrorKind;
-use std::os::unix::net::UnixStream;
 
 use anyhow::{Context as _, Result, bail};
 use futures::StreamExt as _;
@@ -59,8 +59,8 @@ impl Source {
     }
 
     pub(super) async fn status(&self) -> Result<v1::Status> {
-self.get("status", &[]).await
-}
+        self.get("status", &[]).await
+    }
 
     /// Returns the JSON for a noun.
     pub(super) async fn json(&self, noun: &str, query: &[(&str, &str)]) -> Result<String> {
@@ -102,8 +102,8 @@ self.get("status", &[]).await
 
     /// Returns the Services. `brief` omits their backends.
     pub(super) async fn services(&self, brief: bool) -> Result<Vec<v1::Service>> {
-self.get("service", brief.then_some(("brief", "true")).as_slice()).await
-}
+        self.get("service", brief.then_some(("brief", "true")).as_slice()).await
+    }
 
     /// Deletes the tracked connections of a target, or all, and returns them.
     pub(super) async fn delete_connections(&self, target: Option<String>) -> Result<Vec<v1::Connection>> {

@@ -21,8 +21,9 @@ impl Text {
         let shown: Vec<usize> = (0..columns.len())
             .filter(|&at| wide || columns.get(at).is_some_and(|name| !name.starts_with('+')))
             .collect();
-        let cells =
-            |row: &'_ [String]| -> Vec<String> { shown.iter().filter_map(|&at| row.get(at)).map(|cell| printable(cell)).collect() };
+        let cells = |row: &'_ [String]| -> Vec<String> {
+            shown.iter().filter_map(|&at| row.get(at)).map(|cell| printable(cell)).collect()
+        };
         let header = shown.iter().filter_map(|&at| columns.get(at)).map(|name| name.trim_start_matches('+').to_owned());
         let lines: Vec<Vec<String>> =
             std::iter::once(header.collect()).chain(rows.iter().map(|row| cells(row))).collect();
@@ -162,11 +163,11 @@ pub(super) fn service_details(rows: &[v1::Service]) -> Text {
             one.protocol,
             one.kind,
             one.scope,
-local(format!(", id {}", one.id)),
+            local(format!(", id {}", one.id)),
             one.active,
             if one.ejected == 0 { String::new() } else { format!(", {} ejected", one.ejected) },
             one.terminating,
-local(format!(", rows from {}", one.base)),
+            local(format!(", rows from {}", one.base)),
             if one.affinity_timeout_s == 0 {
                 String::new()
             } else {
@@ -182,7 +183,7 @@ local(format!(", rows from {}", one.base)),
             vec![String::new(), row, address, state(backend), weight, count(backend.open), or_dash(&backend.pod)]
         };
         let number = if one.id == 0 { "+ROW" } else { "ROW" };
-let list = table(&["", number, "BACKEND", "STATE", "WEIGHT", "OPEN", "POD"], one.backends.iter().map(row))
+        let list = table(&["", number, "BACKEND", "STATE", "WEIGHT", "OPEN", "POD"], one.backends.iter().map(row))
             .render(false);
         let _ = writeln!(out, "{list}\n");
     }
@@ -329,7 +330,18 @@ pub(super) fn maglev_details(rows: &[v1::Maglev]) -> Text {
     Text::Plain(out)
 }
 
-pub(super) fn config(config: &v1::Config) -> Text {
+/// A field of the datapath's configuration.
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+pub(super) struct Setting {
+    name: String,
+    value: String,
+}
+
+pub(super) fn config(rows: &[Setting]) -> Text {
+    table(&["SETTING", "VALUE"], rows.iter().map(|one| vec![one.name.clone(), one.value.clone()]))
+}
+
+pub(super) fn settings(config: &v1::Config) -> Vec<Setting> {
     let yes = |is: bool| if is { "yes" } else { "no" }.to_owned();
     let overlay =
         if config.overlay == 0 { "-".to_owned() } else { format!("ifindex {}, VNI {}", config.overlay, config.vni) };
@@ -344,7 +356,7 @@ pub(super) fn config(config: &v1::Config) -> Text {
         ("debug output", yes(config.debug)),
         ("map ABI version", config.abi.to_string()),
     ];
-    table(&["SETTING", "VALUE"], rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]))
+    rows.into_iter().map(|(name, value)| Setting { name: name.to_owned(), value }).collect()
 }
 
 /// One line for each node.
@@ -352,7 +364,15 @@ pub(super) fn statuses(rows: &[v1::Status]) -> Text {
     let row = |one: &v1::Status| {
         let drops = one.counters.iter().filter(|it| it.drop).map(|it| it.packets).fold(0, u64::saturating_add);
         let p99 = one.programming.as_ref().filter(|it| it.count > 0).map(|it| format!("{:.2} ms", it.p99_ms));
-        vec![one.node.clone(), or_dash(&one.version), format!("{:.0}s", one.uptime_s), one.services.to_string(), one.endpoints.to_string(), drops.to_string(), count(p99)]
+        vec![
+            one.node.clone(),
+            or_dash(&one.version),
+            format!("{:.0}s", one.uptime_s),
+            one.services.to_string(),
+            one.endpoints.to_string(),
+            drops.to_string(),
+            count(p99),
+        ]
     };
     table(&["NODE", "VERSION", "UP", "SERVICES", "ENDPOINTS", "DROPS", "CHANGE-P99"], rows.iter().map(row))
 }
@@ -527,7 +547,7 @@ a/web  0.0.0.0:30080/TCP  251 slots
 "
         );
         let settings = v1::Config { node_ports: "30000-32767".to_owned(), masquerade: true, ..v1::Config::default() };
-        let text = config(&settings).render(false);
+        let text = config(&super::settings(&settings)).render(false);
         assert!(text.contains("node ports                        30000-32767"), "{text}");
         assert!(text.contains("masquerade                        yes"), "{text}");
     }

@@ -60,6 +60,7 @@ impl Row for v1::Program {
     const SUMMED: &[&str] = &["run_count", "run_time_ns"];
 }
 
+impl Row for table::Setting {}
 impl Row for v1::Affinity {}
 impl Row for v1::BgpSession {}
 impl Row for v1::Config {}
@@ -93,7 +94,9 @@ pub(super) async fn service(cx: &Context, verb: &Service) -> Result<ExitCode> {
         }
         Service::Get { target } => {
             let read = async |source: &Source| {
-                let rows = source.services(false).await?;
+                // Saves bandwidth. An older node ignores it.
+                let name = cx.target().filter(|target| find::is_service_name(target));
+                let rows = source.get("service", name.as_deref().map(|name| ("prefix", name)).as_slice()).await?;
                 match cx.target() {
                     Some(target) => find::services(rows, &target),
                     None => Ok(rows),
@@ -142,7 +145,11 @@ pub(super) async fn node(cx: &Context, verb: &Node) -> Result<ExitCode> {
         Node::Neigh(_) => cx.list("neigh", &[], table::neighbours).await,
         Node::Bgp(_) => cx.list("bgp", &[], table::sessions).await,
         Node::Encryption => cx.list("encryption", &[], table::encryption).await,
-        Node::Config => cx.one("config", &[], table::config).await,
+        // Nodes always differ in their addresses, so each setting is compared on its own.
+        Node::Config if cx.is_cluster() => {
+            cx.rows(async |source| Ok(table::settings(&source.get("config", &[]).await?)), table::config).await
+        }
+        Node::Config => cx.one("config", &[], |config: &v1::Config| table::config(&table::settings(config))).await,
     }
 }
 
@@ -225,4 +232,3 @@ fn confirm() -> Result<bool> {
     input.lock().read_line(&mut answer).context("read the answer")?;
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }
-

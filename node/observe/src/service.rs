@@ -293,7 +293,9 @@ impl InspectService {
             "status" => return Ok(json(&self.status().await?).unwrap_or_default()),
             "backend" => return Ok(json(&read::backends(self.read_counted(read::services).await?)).unwrap_or_default()),
             "service" if !query.contains_key("brief") => {
-                return Ok(json(&self.read_counted(read::services).await?).unwrap_or_default());
+                let mut rows = self.read_counted(read::services).await?;
+                rows.retain(|row| query.get("prefix").is_none_or(|prefix| row.name.starts_with(prefix)));
+                return Ok(json(&rows).unwrap_or_default());
             }
             "service-stats" => return Ok(json(&self.read_counted(read::service_stats).await?).unwrap_or_default()),
             "route" => return Ok(json(&self.routes().await?).unwrap_or_default()),

@@ -240,7 +240,7 @@ impl<'a> Exam<'a> {
                 Diagnosis::new(
                     format!("{node} answers, but not through WireGuard: it has no key, or its UDP ports are blocked"),
                     format!(
-                        "skep net encryption; skep firewall open, on {node}; allow 51871-51874/udp between the nodes"
+                        "skep net node encryption; skep firewall open, on {node}; allow 51871-51874/udp between the nodes"
                     ),
                 )
             } else if peer.tunnel {

@@ -27,6 +27,7 @@ mod guestbook;
 mod http_proxy;
 mod ingress;
 mod inspect;
+mod inspect_cluster;
 mod jobs;
 mod kinds;
 mod lab;

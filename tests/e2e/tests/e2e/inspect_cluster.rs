@@ -1,0 +1,70 @@
+//! `skep net` for the whole cluster, with only a kubeconfig.
+
+use anyhow::Result;
+use serde_json::{Value, json};
+use skep_e2e::TestFleet;
+use skep_testkit::shared::PAIR_NODES;
+
+use crate::fleet::{echo, wait_ready};
+
+const OBJECTS: &str = "\
+apiVersion: v1
+kind: Service
+metadata: {name: echo, labels: {tier: front}}
+spec: {selector: {app: echo}, ports: [{port: 100, targetPort: 8080}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: near, labels: {tier: front}}
+spec: {selector: {app: echo}, internalTrafficPolicy: Local, ports: [{port: 90, targetPort: 8080}]}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: other}
+spec:
+  selector: {matchLabels: {app: other}}
+  template:
+    metadata: {labels: {app: other}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers: [{name: echo, image: 'skep-echo:v1', args: [serve]}]
+";
+
+#[test]
+fn nodes_answer_together() -> Result<()> {
+    let (test, [one, two]) = (TestFleet::in_turn()?, PAIR_NODES);
+    test.apply(&[&echo("echo-one", one, ""), &echo("echo-two", two, ""), OBJECTS].concat())?;
+    wait_ready(&test, &["echo-one", "echo-two"])?;
+    test.wait_for(&["deployment", "other", "-o", "jsonpath={.status.readyReplicas}"], |ready| ready == "1")?;
+    let net = |line: &str| test.fleet.skep(&["net"].into_iter().chain(line.split(' ')).collect::<Vec<_>>());
+    let column = |line: &str, field: &str| -> Result<Value> {
+        let rows: Vec<Value> = serde_json::from_str(&net(&format!("{line} -o json"))?)?;
+        Ok(rows.iter().map(|row| row[field].clone()).collect())
+    };
+    net("wait service svc/echo")?;
+    net("wait service near")?;
+
+    assert_eq!(column("service get svc/echo", "nodes")?, json!([[one, two]]));
+    assert_eq!(column("service get near --sort-by nodes", "nodes")?, json!([[one], [two]]));
+    assert_eq!(column("service list -l tier=front --sort-by .port", "port")?, json!([90, 90, 100]));
+    assert_eq!(column("service get pod/echo-one", "port")?, json!([100, 90, 90]));
+    assert_eq!(column("service list -n kube-public", "name")?, json!([]));
+    assert!(net("service list -n kube-public -A")?.contains("default/echo"));
+    assert_eq!(column("endpoint get svc/echo --sort-by pod", "nodes")?, json!([[one], [two]]));
+    let pods = net("endpoint get deploy/other")?;
+    assert!(pods.contains("default/other-") && !pods.contains("default/echo-"), "{pods}");
+    assert_eq!(column(&format!("status -l kubernetes.io/hostname={two}"), "node")?, json!([two]));
+    assert!(net("status --context absent").unwrap_err().to_string().contains("absent"));
+    for line in ["backend list", "service stats", "policy list", "ct list", "node config", "map list", "drops"] {
+        assert!(net(line)?.contains("NODES"), "{line}");
+    }
+
+    test.apply("{apiVersion: v1, kind: Node, metadata: {name: silent}}")?;
+    let output = test.fleet.skep_command(&["net", "service", "get", "echo", "--cluster"]).output();
+    test.fleet.kubectl(&["delete", "node", "silent"])?;
+    let output = output?;
+    assert_eq!(output.status.code(), Some(3), "{output:?}");
+    assert!(String::from_utf8(output.stdout)?.contains("Nodes: all that answered"));
+    assert!(String::from_utf8(output.stderr)?.contains("no answer from node silent"));
+    Ok(())
+}
