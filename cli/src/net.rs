@@ -2,6 +2,7 @@
 
 mod bugreport;
 mod capture;
+mod check;
 mod cluster;
 mod command;
 mod conntrack;
@@ -42,6 +43,7 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "\
 Examples:
+  skep net check -A                           Services, Ingresses and policies that cannot work
   skep net explain deploy/client svc/web      trace a connection, with the deciding map entries
   skep net service list -n shop -l app=web
   skep net service get svc/web                every port of a Service, with its backends
@@ -111,6 +113,7 @@ async fn answer(args: NetArgs) -> Result<ExitCode> {
 
 async fn dispatch(cx: &Context, noun: &Noun) -> Result<ExitCode> {
     match noun {
+        Noun::Check(args) => check::run(cx, args).await,
         Noun::Status => tables::status(cx).await,
         Noun::Explain(connection) if connection.live => live::follow(cx, connection).await,
         Noun::Explain(question) => {

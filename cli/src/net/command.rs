@@ -22,6 +22,8 @@ const GROUPS: [(&str, &[&str]); 6] = [
 
 #[derive(Subcommand)]
 pub(super) enum Noun {
+    /// List the Services, Ingresses and policies that cannot work, with cause and remedy.
+    Check(super::check::CheckArgs),
     /// Node overview: counters, and the latency from an endpoint change to the kernel.
     Status,
     /// Services: frontends, stats, Maglev tables, session affinity and history.

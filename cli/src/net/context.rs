@@ -20,7 +20,7 @@ use super::{Printer, Text};
 #[doc(alias = "limit")]
 const NODES_AT_ONCE_MAX: usize = 16;
 /// The exit code if the answer lacks some nodes.
-const EXIT_PARTIAL: u8 = 3;
+pub(super) const EXIT_PARTIAL: u8 = 3;
 
 /// The flags that choose the nodes and the namespace.
 #[derive(Clone, Debug, Default, clap::Args)]

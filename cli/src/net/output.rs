@@ -138,6 +138,11 @@ impl Printer {
         self.print(&chosen, || table(&chosen))
     }
 
+    /// Whether the output is a single table, which remarks may follow.
+    pub(super) fn takes_remarks(&self) -> bool {
+        matches!(self.format, Format::Table | Format::Wide) && self.last.is_none()
+    }
+
     /// Filters and sorts rows.
     pub(super) fn choose<T: Serialize>(&self, rows: Vec<T>) -> Result<Vec<T>> {
         if self.keeps_rows() {

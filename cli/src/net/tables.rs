@@ -103,7 +103,11 @@ pub(super) async fn service(cx: &Context, verb: &Service) -> Result<ExitCode> {
                 }
             };
             let found = cx.collect(read).await?;
-            show_found(cx, "service", Some(target), &found, table::service_details)
+            let code = show_found(cx, "service", Some(target), &found, table::service_details)?;
+            if cx.out.takes_remarks() {
+                super::check::diagnose(cx, &found.rows).await;
+            }
+            Ok(code)
         }
         Service::Stats => cx.list("service-stats", &[], table::service_stats).await,
         Service::History { target } => cluster::history(cx, target).await,

@@ -11,6 +11,7 @@ mod bgp;
 mod binary;
 mod browser;
 mod certificates;
+mod check;
 mod clients;
 mod clock;
 mod clouds;
