@@ -132,8 +132,8 @@ impl<'a> Line<'a> {
             ("map", _) => return Some(skep_abi::MAPS.iter().map(|map| map.name.to_owned()).collect()),
             ("context", _) => Names::Contexts,
             ("namespace", _) => Names::Global("namespaces"),
-            ("node", _) | ("target", ["net", "ipcache", ..]) => Names::Global("nodes"),
-            ("pod" | "source", ["net", ..]) | ("target", ["net", "endpoint" | "identity" | "fqdn", ..]) => {
+            ("node", _) | ("target", ["net", .., "ipcache", _]) => Names::Global("nodes"),
+            ("pod" | "source", ["net", ..]) | ("target", ["net", .., "endpoint" | "identity" | "fqdn", _]) => {
                 Names::Namespaced("pods")
             }
             ("target", ["net", "policy", ..]) => Names::Namespaced("networkpolicies"),

@@ -12,7 +12,6 @@ mod explain;
 mod filter;
 mod find;
 mod flows;
-mod live;
 mod merge;
 mod object;
 mod output;
@@ -115,12 +114,7 @@ async fn dispatch(cx: &Context, noun: &Noun) -> Result<ExitCode> {
     match noun {
         Noun::Check(args) => check::run(cx, args).await,
         Noun::Status => tables::status(cx).await,
-        Noun::Explain(connection) if connection.live => live::follow(cx, connection).await,
-        Noun::Explain(question) => {
-            let answers = explain::ask(cx, question).await?;
-            cx.out.rows(&answers, explain::text)?;
-            Ok(explain::exit_code(&answers))
-        }
+        Noun::Explain(args) => explain::run(cx, args).await,
         Noun::Verify { repair, yes } => tables::verify(cx, *repair, *yes).await,
         Noun::Flows(args) => flows::run(cx, args).await,
         Noun::Drops => cx.list("drops", &[], policy::drops).await,

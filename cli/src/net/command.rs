@@ -56,8 +56,8 @@ pub(super) enum Noun {
     Capture(capture::CaptureArgs),
     /// Drops: the number of dropped packets and connections, by reason.
     Drops,
-    /// Trace a connection through the datapath, and show each decision. The connection is
-    /// simulated, without side effects. With --live, trace a real one.
+    /// Trace a connection to a Service, name or URL, and say why it fails. The connection is
+    /// simulated. With --live, trace a real one.
     Explain(ExplainArgs),
     /// Compare the kernel's maps and programs with the desired state. Exits with 1 if they differ.
     Verify {

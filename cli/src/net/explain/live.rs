@@ -7,13 +7,17 @@ use anyhow::{Result, ensure};
 use futures::StreamExt as _;
 use jiff::{SignedDuration, Timestamp};
 use skep_clock::InstantExt as _;
+use skep_httproute::PROXY_PORTS;
 use skep_observe::{full_name, port_name, v1};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::context::{Context, ask};
-use super::explain::ExplainArgs;
-use super::flows::{Batches, Merged, end};
-use super::source::Source;
+use super::client::Client;
+use super::destination::Destination;
+use super::{SERVICE_REASONS, causes, exit_code, simulate, text};
+use crate::net::context::{Context, ask};
+use crate::net::flows::{Batches, Merged, end};
+use crate::net::source::Source;
+use crate::net::table::printable;
 
 /// Timeout for connecting to the other nodes.
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,11 +28,18 @@ const DATAGRAM_FLOW_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// The node is unreachable, or does not know the source.
-pub(super) async fn follow(cx: &Context, args: &ExplainArgs) -> Result<ExitCode> {
-    let (source, out) = (cx.source().await?, &cx.out);
-    let config: v1::Config = source.get("config", &[]).await?;
-    let target = Target::new(&args.destination, &source.services(true).await?, &config);
-    let pod = match args.source.as_str() {
+pub(super) async fn follow(cx: &Context, client: &Client, to: &Destination) -> Result<ExitCode> {
+    let (source, out) = (&client.node, &cx.out);
+    // Tenants may read neither `config` nor `status`.
+    let has_node = to.targets.iter().chain([&client.name]).any(|end| end.split(':').next() == Some("node"));
+    let config = if has_node { source.get("config", &[]).await? } else { v1::Config::default() };
+    let own = match client.pod.as_ref().and_then(|pod| pod.spec.as_ref()?.node_name.clone()) {
+        Some(name) if !cx.names_node() => name,
+        _ => source.status().await?.node,
+    };
+    let services = source.services(true).await?;
+    let targets = Vec::from_iter(to.targets.iter().map(|text| Target::new(text, &services, &config)));
+    let pod = match client.name.as_str() {
         "node" if config.node_ipv4.is_empty() => config.node_ipv6,
         "node" => config.node_ipv4,
         name => full_name(name),
@@ -38,7 +49,6 @@ pub(super) async fn follow(cx: &Context, args: &ExplainArgs) -> Result<ExitCode>
         verdict: "forwarded,refused,dropped,decided".to_owned(),
         ..v1::WatchFlowsRequest::default()
     };
-    let own = source.status().await?.node;
     let mut nodes = Vec::new();
     match timeout(NODE_TIMEOUT, flows_of_others(cx, &own, &wanted)).await {
         Ok(Ok(others)) => nodes.extend(others),
@@ -47,7 +57,8 @@ pub(super) async fn follow(cx: &Context, args: &ExplainArgs) -> Result<ExitCode>
     }
     // Watch this node last, so that the other nodes see the whole connection.
     nodes.push((own, source.watch_flows(wanted).await?));
-    eprintln!("waiting for a connection from {} to {}, until Ctrl-C", args.source, args.destination);
+    to.steps.iter().for_each(|step| eprintln!("{}: {}", step.at, printable(&step.decision)));
+    eprintln!("waiting for a connection from {} to {}, until Ctrl-C", client.name, to.title);
 
     let mut connection = Connection { since: Timestamp::now(), ..Connection::default() };
     let (mut events, mut until) = (Merged::new(nodes), None);
@@ -58,15 +69,15 @@ pub(super) async fn follow(cx: &Context, args: &ExplainArgs) -> Result<ExitCode>
             batch = events.next() => batch?,
         };
         for event in batch {
-            if !connection.has(&event, &target) {
+            if !connection.has(&event, &targets) {
                 continue;
             }
             if !out.lines(std::slice::from_ref(&event), |event| connection.line(event))? {
                 return Ok(ExitCode::SUCCESS);
             }
             match event.verdict.as_deref() {
-                Some("refused" | "dropped") => return Ok(ExitCode::FAILURE),
-                Some("forwarded") if event.latency_us.is_some() => return Ok(ExitCode::SUCCESS),
+                Some("refused" | "dropped") => return Ok(diagnose(cx, &event).await),
+                Some("forwarded") if event.latency_us.is_some() => return route(cx, client, to, &event).await,
                 // Only TCP sockets report an end.
                 _ if event.protocol.as_deref() != Some("TCP") => {
                     until.get_or_insert_with(|| Instant::now().plus(DATAGRAM_FLOW_TIMEOUT));
@@ -75,6 +86,28 @@ pub(super) async fn follow(cx: &Context, args: &ExplainArgs) -> Result<ExitCode>
             }
         }
     }
+}
+
+async fn diagnose(cx: &Context, failed: &v1::FlowEvent) -> ExitCode {
+    let is_of_service = failed.verdict.as_deref() == Some("refused") || SERVICE_REASONS.contains(&failed.reason());
+    if let Some(service) = failed.service.as_deref().filter(|_| is_of_service) {
+        causes(cx, service).await.iter().for_each(|cause| eprintln!("cause: {cause}"));
+    }
+    ExitCode::FAILURE
+}
+
+/// Simulates the rest of the path after a connection to an ingress proxy. The proxy reuses its
+/// connections to backends, so there may be no events for them.
+async fn route(cx: &Context, client: &Client, to: &Destination, established: &v1::FlowEvent) -> Result<ExitCode> {
+    let port = established.destination.as_ref().and_then(|end| u16::try_from(end.port?).ok());
+    if to.url.is_none() || !port.is_some_and(|port| PROXY_PORTS.contains(&port)) {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let legs = simulate(cx, client, to, false).await?.1?;
+    if !legs.is_empty() {
+        cx.out.line(&legs, || format!("\nsimulated from here:\n{}", text(&legs).trim_end()))?;
+    }
+    Ok(exit_code(&legs))
 }
 
 /// Follows the flows of all nodes but `own`, and reports those that are unreachable.
@@ -154,13 +187,14 @@ struct Connection {
 }
 
 impl Connection {
-    /// Whether an event belongs to the connection. The first event that matches `target` starts it.
-    fn has(&mut self, event: &v1::FlowEvent, target: &Target) -> bool {
+    /// Whether an event belongs to the connection. The first event that matches a target starts it.
+    fn has(&mut self, event: &v1::FlowEvent, targets: &[Target]) -> bool {
         let (Some(source), Some(destination)) = (ends(event.source.as_ref()), ends(event.destination.as_ref())) else {
             return false;
         };
         if self.protocol.is_none() {
-            if !target.is_of(event) || began(event).is_some_and(|began| began < self.since) {
+            if !targets.iter().any(|target| target.is_of(event)) || began(event).is_some_and(|began| began < self.since)
+            {
                 return false;
             }
             (self.protocol, self.from, self.to) = (event.protocol.clone(), source, destination);
@@ -297,7 +331,7 @@ mod tests {
             ),
             (done, Some("a  established with 10.42.1.5:8080 after 90 µs")),
         ];
-        let (mut connection, target) = (Connection::default(), target("web"));
+        let (mut connection, target) = (Connection::default(), [target("web")]);
         for (event, line) in story {
             let told = connection.has(&event, &target).then(|| connection.line(&event));
             assert_eq!(told, line.map(|line| format!("03:04:05.000001  {line}")), "{event:?}");
