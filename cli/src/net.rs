@@ -21,6 +21,7 @@ mod remote;
 mod source;
 mod table;
 mod tables;
+mod tenant;
 mod top;
 
 use std::process::ExitCode;

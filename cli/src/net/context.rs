@@ -69,6 +69,8 @@ pub(super) struct Context {
     pub(super) target: Option<String>,
     /// Whether the label selector is for nodes.
     pub(super) selects_nodes: bool,
+    /// The namespace in an argument such as `shop/web`.
+    pub(super) argument_namespace: OnceCell<String>,
     place: Place,
     client: OnceCell<Client>,
     chosen: tokio::sync::OnceCell<Source>,
@@ -85,7 +87,17 @@ impl Context {
             place.cluster = place.socket.is_none();
         }
         let (client, chosen, is_partial) = Default::default();
-        Self { out, target: None, selects_nodes: false, place, client, chosen, names_node, is_partial }
+        Self {
+            out,
+            target: None,
+            selects_nodes: false,
+            argument_namespace: OnceCell::new(),
+            place,
+            client,
+            chosen,
+            names_node,
+            is_partial,
+        }
     }
 
     /// # Errors
@@ -101,6 +113,10 @@ impl Context {
     /// The namespace to show, or `None` for all.
     pub(super) fn namespace(&self) -> Option<&str> {
         self.given_namespace().filter(|_| !self.place.all_namespaces)
+    }
+
+    pub(super) fn is_all_namespaces(&self) -> bool {
+        self.place.all_namespaces
     }
 
     /// The namespace of names without one.
@@ -173,16 +189,21 @@ impl Context {
 
     /// A node that is reached through the API server.
     pub(super) async fn node(&self, name: &str) -> Result<Source> {
-        Ok(Source::Remote(RemoteNode::new(self.client()?, name)))
+        Ok(Source::Remote(RemoteNode::new(self.client()?, name, self.tenant(name).await?)))
     }
 
     /// The nodes of the cluster, by name.
     pub(super) async fn all_nodes(&self) -> Result<Vec<(String, Source)>> {
         let client = self.client()?;
-        let names = remote::node_names(&client, self.selector().filter(|_| self.selects_nodes)).await?;
+        let tenant = self.tenant("").await?;
+        let selector = self.selector().filter(|_| self.selects_nodes);
+        let names = match (&tenant, selector) {
+            (Some(namespace), None) => super::tenant::node_names(&client, namespace).await?,
+            _ => remote::node_names(&client, selector).await?,
+        };
         Ok(names
             .into_iter()
-            .map(|name| (name.clone(), Source::Remote(RemoteNode::new(client.clone(), &name))))
+            .map(|name| (name.clone(), Source::Remote(RemoteNode::new(client.clone(), &name, tenant.clone()))))
             .collect())
     }
 

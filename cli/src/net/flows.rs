@@ -193,7 +193,8 @@ fn line(event: &v1::FlowEvent, with_node: bool) -> String {
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
     let node = if with_node { format!("{}  ", text(&event.node)) } else { String::new() };
     if let Some(lost) = event.lost {
-        return format!("{node}lost {lost} events");
+        // The users of a namespace get no number.
+        return if lost == 0 { format!("{node}may have lost events") } else { format!("{node}lost {lost} events") };
     }
     let time = text(&event.time);
     let clock = time.split_once('T').map_or(time.as_str(), |(_, clock)| clock.trim_end_matches('Z'));

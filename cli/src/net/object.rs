@@ -129,6 +129,7 @@ impl Context {
         let mut target = target.map(str::to_owned);
         // An argument with a namespace of its own overrides the default.
         let names_namespace = [&target, &filter.service, &filter.pod].into_iter().flatten().any(|it| it.contains('/'));
+        [&target, &filter.pod, &filter.service].into_iter().flatten().for_each(|it| self.note_namespace(it));
         let mut selections = Vec::new();
         for (flag, kind) in [(&mut filter.service, Kind::Service), (&mut filter.pod, Kind::Pod)] {
             let Some(text) = flag.take() else { continue };

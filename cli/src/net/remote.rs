@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use futures::{AsyncBufReadExt as _, StreamExt as _};
+use futures::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, StreamExt as _};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt};
@@ -19,17 +19,24 @@ const BATCH_MAX: usize = 1024;
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the node that the user named, whose tables may be large.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The size of a node's response that `skep net` reads through the API server. A larger one is an
+/// error.
+#[doc(alias = "limit")]
+const RESPONSE_BYTES_MAX: u64 = 1 << 30;
+const RETRIES: u32 = 15;
 
 /// A node whose kubelet API is reached through the API server (`nodes/proxy`).
 #[derive(Clone)]
 pub(super) struct RemoteNode {
     client: Client,
     name: String,
+    /// The namespace of a user who has only `pods/network`.
+    tenant: Option<String>,
 }
 
 impl RemoteNode {
-    pub(super) fn new(client: Client, name: &str) -> Self {
-        Self { client, name: name.to_owned() }
+    pub(super) fn new(client: Client, name: &str, tenant: Option<String>) -> Self {
+        Self { client, name: name.to_owned(), tenant }
     }
 
     /// Returns the JSON for a noun.
@@ -37,7 +44,14 @@ impl RemoteNode {
     /// # Errors
     /// The node is unreachable, or the user has no access to `nodes/proxy`.
     pub(super) async fn text(&self, noun: &str, query: &[(&str, &str)]) -> Result<String> {
-        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, self.client.request_text(self.request(noun, query)?)).await;
+        let read = async {
+            let (mut body, mut text) =
+                (Box::pin(self.open(noun, query).await?).take(RESPONSE_BYTES_MAX), String::new());
+            body.read_to_string(&mut text).await?;
+            anyhow::ensure!(body.limit() > 0, "the response is too large");
+            anyhow::Ok(text)
+        };
+        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, read).await;
         answer
             .ok()
             .with_context(|| format!("node {} is not responding", self.name))?
@@ -57,18 +71,35 @@ impl RemoteNode {
             ("verdict", &wanted.verdict),
             ("since_s", &since),
         ];
-        let request = self.request("flows", &query.map(|(name, value)| (name, value.as_str())))?;
-        let lines = tokio::time::timeout(NODE_TIMEOUT, self.client.request_stream(request)).await;
+        let query = query.map(|(name, value)| (name, value.as_str()));
+        let timeout = if self.tenant.is_some() { RESPONSE_TIMEOUT } else { NODE_TIMEOUT };
+        let lines = tokio::time::timeout(timeout, self.open("flows", &query)).await;
         let lines = lines.ok().with_context(|| format!("node {} is not responding", self.name))?;
         let lines = lines.with_context(|| format!("get flows from node {}", self.name))?.lines();
         let event = |line: std::io::Result<String>| Ok(serde_json::from_str(&line?)?);
         Ok(lines.map(event).ready_chunks(BATCH_MAX).map(|batch| batch.into_iter().collect()).boxed())
     }
 
+    /// Starts a response. A tenant's request is repeated while the node is busy.
+    async fn open(&self, noun: &str, query: &[(&str, &str)]) -> Result<impl AsyncBufRead + use<>> {
+        let mut retries = if self.tenant.is_some() { RETRIES } else { 0 };
+        loop {
+            match self.client.request_stream(self.request(noun, query)?).await {
+                Err(kube::Error::Api(status)) if status.code == 429 && retries > 0 => retries -= 1,
+                answer => return Ok(answer?),
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
+
     fn request(&self, noun: &str, query: &[(&str, &str)]) -> Result<http::Request<Vec<u8>>> {
         let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
         let query: Vec<String> = query.iter().map(|(name, value)| format!("{name}={}", encode(value))).collect();
-        let path = format!("/api/v1/nodes/{}/proxy/skep/net/{noun}?{}", self.name, query.join("&"));
+        let (node, query) = (&self.name, query.join("&"));
+        let path = match &self.tenant {
+            Some(namespace) => format!("{}?node={node}&noun={noun}&{query}", super::tenant::path(namespace)),
+            None => format!("/api/v1/nodes/{node}/proxy/skep/net/{noun}?{query}"),
+        };
         http::Request::get(path).body(Vec::new()).context("the node's name is not valid")
     }
 }

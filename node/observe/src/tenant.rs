@@ -88,20 +88,38 @@ async fn answer(service: &InspectService, scope: Scope, noun: &str, query: &Quer
         "service-stats" => request.each(|scope, row: v1::ServiceStats| scope.owns(&row.service).then_some(row)).await,
         "endpoint" => request.each(rows::endpoint).await,
         "policy" => request.each(rows::policy).await,
-        "ct" | "nat" => {
-            let target = query.get("target").map_or("", String::as_str);
-            request.scope.check(target)?;
-            request.with(query, &["target"]).each(rows::connection).await
-        }
+        "identity" => request.each(rows::identity).await,
+        "ct" | "nat" => connections(service, request.scope, query.get("target").cloned(), noun == "nat").await,
         // The same as in a pod's resolv.conf.
         "resolver" => service.get(noun, Query::new()).await,
-        "traffic" => request.with(query, &["by", "limit"]).scoped().await,
+        "traffic" => request.with(query, &["by", "limit", "service"]).scoped().await,
+        "dns" | "dns-names" | "dns-queries" | "dns-cache" => request.with(query, &["after"]).scoped().await,
         "drops" => encode(&flows::drops(service, &request.scope).await?),
         "explain" => encode(&explain::answer(service, request.scope, query).await?),
         _ => Err(Status::invalid_argument(format!(
             "{noun} is about the whole node, and requires the permission to get nodes/proxy"
         ))),
     }
+}
+
+async fn connections(
+    service: &InspectService,
+    scope: Scope,
+    target: Option<String>,
+    only_nat: bool,
+) -> Result<String, Status> {
+    scope.check(target.as_deref().unwrap_or_default())?;
+    let text = service.read(move |kernel| {
+        let found = kernel.find_connections(|row| {
+            [row.before[0], row.after[1]].iter().any(|end| scope.pods.contains_key(&end.ip()))
+                && (!only_nat || row.before != row.after)
+        })?;
+        // The target must not match what is hidden.
+        let shown = found.into_iter().map(|row| rows::connection(&scope, row));
+        let wanted = shown.filter(|row| target.as_ref().is_none_or(|target| row.matches(target)));
+        Ok(encode(&wanted.map(crate::nouns::connection).collect::<Vec<_>>()))
+    });
+    text.await?
 }
 
 /// A request for the unfiltered rows of a noun.

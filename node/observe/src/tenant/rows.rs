@@ -2,6 +2,9 @@
 //! all namespaces.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
+use skep_bpf::ConnectionRow;
 
 use super::scope::Scope;
 use crate::v1;
@@ -40,22 +43,27 @@ pub(super) fn policy(scope: &Scope, row: v1::PolicyRow) -> Option<v1::PolicyRow>
         _ => matches!(peer, "anyone" | "any pod"),
     };
     let is_own = scope.owns(&row.rule) && is_visible(&row.subject) && is_visible(&row.peer);
-    is_own.then_some(v1::PolicyRow { subject_id: 0, peer_id: 0, ..row })
+    is_own.then(|| v1::PolicyRow { subject_id: text_id(&row.subject), peer_id: text_id(&row.peer), ..row })
 }
 
 /// The connections of a pod are deleted with it, so none is from an earlier owner of an address.
-pub(super) fn connection(scope: &Scope, mut row: v1::Connection) -> Option<v1::Connection> {
-    let [is_client, is_server] = [&row.source, &row.new_destination].map(|end| scope.pod_at(end).is_some());
+pub(super) fn connection(scope: &Scope, mut row: ConnectionRow) -> ConnectionRow {
     if !row.service.is_empty() && !scope.owns(&row.service) {
         // Each end sees only its own side of the translation.
-        row.service.clear();
-        if is_client {
-            (row.new_destination, row.new_destination_port) = (row.destination.clone(), row.destination_port);
-        } else {
-            (row.destination, row.destination_port) = (row.new_destination.clone(), row.new_destination_port);
-        }
+        let seen = if scope.pods.contains_key(&row.before[0].ip()) { row.before } else { row.after };
+        (row.service, row.before, row.after) = (Default::default(), seen, seen);
     }
-    (is_client || is_server).then_some(row)
+    row
+}
+
+pub(super) fn identity(scope: &Scope, row: v1::Identity) -> Option<v1::Identity> {
+    let is_own = row.labels.starts_with(&format!("pods {}{{", scope.namespace));
+    is_own.then(|| v1::Identity { id: text_id(&row.labels), namespace_id: 0, ..row })
+}
+
+/// An id that joins identities and policy rows, and depends only on what the user sees.
+fn text_id(text: &str) -> u32 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(text) as u32
 }
 
 #[cfg(test)]
