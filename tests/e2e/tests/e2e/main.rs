@@ -54,6 +54,7 @@ mod services;
 mod storage;
 mod streams;
 mod systemd;
+mod tenants;
 mod upgrade;
 mod usual_paths;
 mod webhooks;
