@@ -107,7 +107,7 @@ impl Client {
         match [own].into_iter().chain(to).find_map(|address| nodes.iter().find(|node| has(node, address))) {
             Some(node) => self.node = cx.node(&node.name_any()).await?,
             None => {
-                eprintln!("skep: assuming that the connection enters at the first node; choose another with --node")
+                eprintln!("skep: assuming that the connection enters at the first node; choose another with --node");
             }
         }
         Ok(())

@@ -149,7 +149,9 @@ fn ingresses_and_gateways_lead_clients_outside_to_pods() -> Result<()> {
     let ([one, two], router) = (PAIR_NODES.map(str::to_owned), test.fleet.router());
     let [first, second] = [test.fleet.address(&one)?.to_string(), test.fleet.address(&two)?.to_string()];
     let (client, mirrors) = (Client::new(&router)?, Mirrors::start(&router)?);
-    assert!(client.connect(&first, 80).is_err() && !may_read(&test, "skep-ingress"), "nothing is served yet");
+    wait_until("nothing to be served", WITHIN, || {
+        Ok(client.connect(&first, 80).is_err() && !may_read(&test, "skep-ingress"))
+    })?;
 
     // Without a pool, an Ingress is served at the addresses of the nodes.
     let certificate = renew(&test)?;

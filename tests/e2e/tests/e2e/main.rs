@@ -22,6 +22,7 @@ mod dashboard;
 mod devices;
 mod dns;
 mod drain;
+mod explain;
 mod faults;
 mod fleet;
 mod guestbook;
