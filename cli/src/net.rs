@@ -1,6 +1,9 @@
 //! `skep net`: inspects the datapath of a node or of the whole cluster.
 
+mod archive;
 mod bugreport;
+mod diff;
+mod dns;
 mod capture;
 mod check;
 mod cluster;
@@ -94,6 +97,7 @@ async fn answer(args: NetArgs) -> Result<ExitCode> {
     let mut cx = Context::new(args.place, Printer::new(args.output, args.sort_by, args.watch));
     let noun = args.noun.without_aliases();
     anyhow::ensure!(cx.selector().is_none() || noun.takes_selector(), "this command takes no label selector: omit -l");
+cx.open_archive(&noun)?;
     let run = async {
         loop {
             cx.select(args.filter.clone(), noun.subject(), noun.target()).await?;
@@ -132,6 +136,8 @@ async fn dispatch(cx: &Context, noun: &Noun) -> Result<ExitCode> {
         Noun::Wait(args) => cluster::wait(cx, args).await,
         Noun::Lag => cluster::lag(cx).await,
         Noun::Bugreport { file } => bugreport::run(cx, file.as_deref()).await,
+Noun::Diff(args) => diff::run(cx, args).await,
+Noun::Dns(args) => dns::run(cx, args).await,
         Noun::Alias(_) => unreachable!("aliases are replaced first"),
     }
 }

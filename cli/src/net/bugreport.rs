@@ -8,34 +8,20 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use futures::StreamExt as _;
+use skep_observe::v1;
 
+use super::archive::{VERDICTS, table_name};
+use super::flows::history;
 use super::context::{Context, ask};
 use super::object::is_name;
 use super::source::Source;
 
-/// The tables and their query parameters. They contain names, labels and addresses, but no secrets.
-const NOUNS: [(&str, &[(&str, &str)]); 20] = [
-    ("status", &[]),
-    ("service", &[]),
-    ("endpoint", &[]),
-    ("ipcache", &[]),
-    ("route", &[]),
-    ("neigh", &[]),
-    ("bgp", &[]),
-    ("policy", &[]),
-    ("identity", &[]),
-    ("fqdn", &[]),
-    ("ct", &[]),
-    ("ct-stats", &[]),
-    ("affinity", &[]),
-    ("maglev", &[]),
-    ("map", &[]),
-    ("prog", &[]),
-    ("prog-stats", &[]),
-    ("config", &[]),
-    ("drops", &[]),
-    ("verify", &[]),
-];
+/// The tables without parameters. They contain names, labels and addresses, but no secrets.
+const NOUNS: &str = "status service service-stats endpoint ipcache route neigh bgp encryption policy identity fqdn \
+    ct ct-stats affinity maglev map map-dump prog prog-stats config drops verify \
+    dns dns-names dns-queries dns-upstreams dns-cache";
+const MAPS_MAX: usize = 128;
+const TRAFFIC_BY: [&str; 5] = ["service", "workload", "zone", "pair", "connection"];
 
 /// Writes a tar archive with a directory for each node, and prints its path.
 ///
@@ -87,12 +73,21 @@ fn directory(node: &str) -> String {
 /// The names and contents of a node's files: JSON for each noun, and failures in `errors.txt`.
 async fn files(source: &Source) -> Result<Vec<(String, String)>> {
     let (mut files, mut errors) = (Vec::new(), String::new());
-    for (noun, query) in NOUNS {
-        match source.json(noun, query).await {
-            Ok(json) => files.push((format!("{noun}.json"), json)),
-            Err(error) => errors += &format!("{noun}: {error:#}\n"),
-        }
-    }
+let mut add = |name: &str, answer: Result<String>| match answer {
+Ok(json) => files.push((format!("{name}.json"), json)),
+Err(error) => errors += &format!("{name}: {error:#}\n"),
+};
+let maps: Vec<v1::Map> = source.get("map", &[]).await.unwrap_or_default();
+// These names come from the node, and become file names.
+let maps = maps.iter().map(|map| map.name.as_str()).filter(|name| is_name(&name.replace('_', "-"))).take(MAPS_MAX);
+let plain = NOUNS.split(' ').map(|noun| (noun, None));
+let traffic = TRAFFIC_BY.map(|by| ("traffic", Some(("by", by))));
+for (noun, query) in plain.chain(traffic).chain(maps.map(|map| ("entries", Some(("map", map))))) {
+add(&table_name(noun, query.as_slice()), source.json(noun, query.as_slice()).await);
+}
+let wanted = v1::WatchFlowsRequest { since_s: u32::MAX, verdict: VERDICTS.join(","), ..Default::default() };
+let flows = async { anyhow::Ok(serde_json::to_string(&history(source.watch_flows(wanted).await?).await?)?) };
+add("flows", flows.await);
     let mut about = format!("skep {}\n", env!("CARGO_PKG_VERSION"));
     if matches!(source, Source::Daemon(_) | Source::Pins(_)) {
         let system = nix::sys::utsname::uname().context("read the kernel's release")?;

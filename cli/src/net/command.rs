@@ -75,12 +75,17 @@ pub(super) enum Noun {
     Lag,
     /// Live view of Services by connections, connection rate, refusals, retransmits and latency.
     Top,
-    /// Write the output of all these commands to a tar archive. It contains no secrets.
+    /// Write the output of all these commands to a tar archive. It contains no secrets. Read it
+    /// with --from.
     Bugreport {
         /// The archive [default: skep-net-NODE.tar].
         #[arg(long, value_name = "FILE")]
         file: Option<PathBuf>,
     },
+    /// Compare the tables of two nodes or archives. Exits with 1 if they differ.
+    Diff(super::diff::DiffArgs),
+    /// DNS: live queries, totals, upstream servers and the cache.
+    Dns(super::dns::DnsArgs),
     #[command(flatten)]
     Alias(Alias),
 }
@@ -304,6 +309,8 @@ impl Noun {
             Noun::Ct(_) | Noun::Backend(_) => Subject::Addresses,
             Noun::Status | Noun::Drops | Noun::Verify { .. } | Noun::Bugreport { .. } => Subject::Nodes,
             Noun::Node(_) | Noun::Map(_) | Noun::Prog(_) => Subject::Nodes,
+Noun::Diff(_) => Subject::Services,
+Noun::Dns(args) => args.subject(),
             _ => Subject::Own,
         }
     }

@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures::{Stream, StreamExt as _};
 use kube::Client;
 
+use super::command::{Map, Noun};
 use super::merge::{Merger, Row};
 use super::remote::{self, RemoteNode};
 use super::source::{self, Source};
@@ -39,6 +40,10 @@ pub(super) struct Place {
     /// Path to the node's socket [default: the local node's, /var/lib/skep/NAME/run/skep.sock].
     #[arg(long, env = "SKEP_SOCKET", global = true, value_name = "FILE")]
     socket: Option<PathBuf>,
+    /// Read this archive of `skep net bugreport` instead of asking nodes. Needs neither root nor a
+    /// cluster.
+    #[arg(long, global = true, value_name = "FILE", conflicts_with = "name")]
+    from: Option<PathBuf>,
     /// The kubeconfig of the cluster to ask [default: the one that kubectl uses].
     #[arg(long, global = true, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
@@ -71,6 +76,8 @@ pub(super) struct Context {
     pub(super) selects_nodes: bool,
     /// The namespace in an argument such as `shop/web`.
     pub(super) argument_namespace: OnceCell<String>,
+    /// The nodes of `--from`.
+    archive: Vec<(String, Source)>,
     place: Place,
     client: OnceCell<Client>,
     chosen: tokio::sync::OnceCell<Source>,
@@ -81,7 +88,7 @@ pub(super) struct Context {
 impl Context {
     pub(super) fn new(mut place: Place, out: Printer) -> Self {
         let names_node = !place.cluster && (place.node.is_some() || place.name.is_some() || place.socket.is_some());
-        if !names_node && !place.cluster {
+        if !names_node && !place.cluster && place.from.is_none() {
             // The local node may belong to another cluster than the one that the user names.
             place.socket = source::only_socket().filter(|_| place.kubeconfig.is_none() && place.context.is_none());
             place.cluster = place.socket.is_none();
@@ -90,7 +97,7 @@ impl Context {
         Self {
             out,
             target: None,
-            selects_nodes: false,
+            selects_nodes: false, archive: Vec::new(),
             argument_namespace: OnceCell::new(),
             place,
             client,
@@ -100,9 +107,27 @@ impl Context {
         }
     }
 
+/// Reads the index of `--from`, whose nodes then stand in for the cluster.
+pub(super) fn open_archive(&mut self, noun: &Noun) -> Result<()> {
+let Some(path) = &self.place.from else { return Ok(()) };
+let is_live = matches!(noun, Noun::Explain(_) | Noun::Bugreport { .. } | Noun::Map(Map::Events { .. }));
+ensure!(!is_live, "this command needs a running node: omit --from");
+self.archive = super::archive::open(path)?;
+match self.archive.as_slice() {
+_ if self.place.cluster || self.place.node.is_some() => {}
+[(only, _)] => self.place.node = Some(only.clone()),
+_ => self.place.cluster = true,
+}
+Ok(())
+}
+
+/// Whether the nodes are those of an archive.
+pub(super) fn is_archive(&self) -> bool { self.place.from.is_some() }
+
     /// # Errors
     /// There is no valid kubeconfig.
     pub(super) fn client(&self) -> Result<Client> {
+ensure!(!self.is_archive(), "this needs API objects, which an archive does not have: omit --from");
         if let Some(client) = self.client.get() {
             return Ok(client.clone());
         }
@@ -189,11 +214,16 @@ impl Context {
 
     /// A node that is reached through the API server.
     pub(super) async fn node(&self, name: &str) -> Result<Source> {
+if self.is_archive() {
+let found = self.archive.iter().find(|(node, _)| node == name).map(|(_, source)| source.clone());
+return found.with_context(|| format!("the archive has no node {name}: `skep net status` lists its nodes"));
+}
         Ok(Source::Remote(RemoteNode::new(self.client()?, name, self.tenant(name).await?)))
     }
 
     /// The nodes of the cluster, by name.
     pub(super) async fn all_nodes(&self) -> Result<Vec<(String, Source)>> {
+if self.is_archive() && self.selector().is_none() { return Ok(self.archive.clone()); }
         let client = self.client()?;
         let tenant = self.tenant("").await?;
         let selector = self.selector().filter(|_| self.selects_nodes);
@@ -214,6 +244,7 @@ impl Context {
         }
         let nodes = self.all_nodes().await.map_err(|error| match self.client.get() {
             Some(_) => error,
+None if self.is_archive() => error,
             None => anyhow!("{}; without a kubeconfig, {}", crate::describe(&error), source::local_hint()),
         })?;
         ensure!(!nodes.is_empty(), "no nodes found: see `kubectl get nodes --show-labels`");

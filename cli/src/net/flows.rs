@@ -87,7 +87,7 @@ pub(super) fn seconds(text: &str) -> Result<u32, String> {
     Ok(crate::settings::duration(text)?.as_secs().clamp(1, u32::MAX.into()) as u32)
 }
 
-async fn history(batches: Batches) -> Result<Vec<v1::FlowEvent>> {
+pub(super) async fn history(batches: Batches) -> Result<Vec<v1::FlowEvent>> {
     let events = tokio::time::timeout(HISTORY_TIMEOUT, batches.try_concat()).await;
     events.ok().context("timed out: nodes of Skep 0.2 have no flow history")?
 }
