@@ -20,7 +20,16 @@ tests:
         values: 1x30
       - series: skep_bpf_map_pressure{job="node", node="a", map="CONNTRACK"}
         values: 0.5x30
+      - series: skep_dns_responses_total{job="node", node="a", rcode="SERVFAIL"}
+        values: 0+60x30
+      - series: skep_dns_responses_total{job="node", node="a", rcode="NXDOMAIN"}
+        values: 0+540x30
     alert_rule_test:
+      - alertname: DnsErrors
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, node: a}
+            exp_annotations: {summary: "10% of the DNS queries on node a fail. See `skep net dns`."}
       - alertname: NodeDown
         eval_time: 5m
       - alertname: NodeDown

@@ -128,3 +128,23 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Clients on node {{ $labels.node }} use a Service that has no ready pod. `skep net service list` shows which."
+      - alert: DnsServerDown
+        expr: skep_dns_up{job="node"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The DNS server on node {{ $labels.node }} does not respond. See the node's log."
+      - alert: DnsUpstreamDown
+        expr: skep_dns_forward_healthy{job="node"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.node }} gets no response from the DNS server {{ $labels.to }}."
+      - alert: DnsErrors
+        expr: >-
+          sum by (node) (rate(skep_dns_responses_total{job="node", rcode="SERVFAIL"}[5m]))
+          / sum by (node) (rate(skep_dns_responses_total{job="node"}[5m])) > 0.03
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the DNS queries on node {{ $labels.node }} fail. See `skep net dns`."

@@ -58,6 +58,24 @@ impl RemoteNode {
             .with_context(|| format!("get {noun} from node {}", self.name))
     }
 
+    /// Asks the node to change something, and returns its short answer.
+    ///
+    /// # Errors
+    /// The node is unreachable, or the user may not create `nodes/proxy`.
+    pub(super) async fn post(&self, noun: &str, query: &[(&str, &str)]) -> Result<String> {
+        anyhow::ensure!(self.tenant.is_none(), "this command requires the permission to create nodes/proxy");
+        let (mut request, mut text) = (self.request(noun, query)?, String::new());
+        *request.method_mut() = http::Method::POST;
+        let read = async {
+            anyhow::Ok(
+                Box::pin(self.client.request_stream(request).await?).take(1_024).read_to_string(&mut text).await?,
+            )
+        };
+        let answer = tokio::time::timeout(NODE_TIMEOUT, read).await;
+        answer.ok().with_context(|| format!("node {} is not responding", self.name))??;
+        Ok(text)
+    }
+
     /// Follows the node's flows until the stream is dropped.
     ///
     /// # Errors

@@ -4,6 +4,9 @@ use std::fmt::Write as _;
 
 use skep_observe::v1;
 
+/// A longer cell does not widen its column, or one hostile row would pad all others.
+const WIDTH_MAX: usize = 256;
+
 /// Human-readable output.
 pub(crate) enum Text {
     /// Columns and rows. Columns that start with `+` are only shown by `-o wide`.
@@ -28,7 +31,7 @@ impl Text {
         let lines: Vec<Vec<String>> =
             std::iter::once(header.collect()).chain(rows.iter().map(|row| cells(row))).collect();
         let width = |at: usize| lines.iter().filter_map(|line| line.get(at)).map(|cell| cell.chars().count()).max();
-        let widths: Vec<usize> = (0..shown.len()).map(|at| width(at).unwrap_or(0).max(1)).collect();
+        let widths: Vec<usize> = (0..shown.len()).map(|at| width(at).unwrap_or(0).clamp(1, WIDTH_MAX)).collect();
         lines.iter().map(|line| join(line, &widths)).collect::<Vec<_>>().join("\n")
     }
 }

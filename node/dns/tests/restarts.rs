@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hickory_proto::op::{Message, Query};
-use hickory_proto::rr::RecordType;
+use hickory_proto::rr::{RData, Record, RecordType};
 use libtest_mimic::{Arguments, Failed, Trial};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{getsockopt, sockopt};
 use nix::unistd::Pid;
 use serde_json::json;
-use skep_dns::{Change, Options, PORT, PodLink, Process, Stub};
+use skep_dns::{Change, Options, PORT, PodLink, Process, Request, Stub, Verb};
 use skep_guard::{Netns, VethEnd, connect, wait_until};
 use tokio::runtime::Runtime;
 
@@ -37,7 +37,8 @@ fn main() -> ExitCode {
     if skep_dns::is_server(&std::env::args_os().next().unwrap_or_default()) {
         return skep_dns::server_main();
     }
-    let tests: [(&str, fn(&Node)); 4] = [
+    let tests: [(&str, fn(&Node)); 5] = [
+        ("the_cache_and_the_upstream_health_are_reported", the_cache_and_the_upstream_health_are_reported),
         ("no_query_is_lost_when_servers_take_over", no_query_is_lost_when_servers_take_over),
         ("a_replaced_server_answers_what_it_has_read", a_replaced_server_answers_what_it_has_read),
         ("the_zone_outlives_the_daemon_and_the_server", the_zone_outlives_the_daemon_and_the_server),
@@ -107,6 +108,43 @@ fn a_server_that_hangs_is_killed(node: &Node) {
     let mut server = node.start();
     assert!(!node.runtime.block_on(former.exited()).unwrap().success());
     node.set_web(&mut server, "10.96.0.2");
+}
+
+fn the_cache_and_the_upstream_health_are_reported(node: &Node) {
+    let _server = node.start_with_web("10.96.0.1");
+    let ask = |verb, namespace: &str| {
+        skep_dns::ask(node.dir.path(), &Request { verb, namespace: Some(namespace.to_owned()) }).unwrap()
+    };
+    let has = |verb, part: &str| ask(verb, "shop").contains(part);
+    let (resolved, done) = (|| node.ask(SILENT).unwrap() == "NoError 192.0.2.9", AtomicBool::new(false));
+    node.silent.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
+    std::thread::scope(|scope| {
+        let _done = SetOnDrop(&done);
+        scope.spawn(|| {
+            let mut buffer = [0; 512];
+            while !done.load(Ordering::Relaxed) {
+                let Ok((len, from)) = node.silent.recv_from(&mut buffer) else { continue };
+                let query = Message::from_vec(&buffer[..len]).unwrap();
+                let mut answer = Message::response(query.id, query.op_code);
+                answer.queries = query.queries;
+                answer.add_answer(Record::from_rdata(
+                    SILENT.parse().unwrap(),
+                    600,
+                    RData::A("192.0.2.9".parse().unwrap()),
+                ));
+                node.silent.send_to(&answer.to_vec().unwrap(), from).unwrap();
+            }
+        });
+        assert!(resolved());
+    });
+    assert_eq!(ask(Verb::Flush, "other"), "0\n");
+    assert!(resolved() && has(Verb::Cache, "192.0.2.9") && has(Verb::Upstreams, r#""health":"up""#));
+    assert!(has(Verb::Names, r#""queries":2,"forwarded":1"#) && has(Verb::Metrics, "skep_dns_cache_hits_total 1\n"));
+    assert_eq!([Verb::Pods, Verb::Names, Verb::Queries(0), Verb::Cache].map(|verb| ask(verb, "other")), ["[]\n"; 4]);
+
+    assert_eq!(ask(Verb::Flush, "shop"), "1\n");
+    assert!(!resolved());
+    wait_until("a failed health check", WITHIN, || Ok(has(Verb::Upstreams, r#""health":"down""#))).unwrap();
 }
 
 fn on_node(number: usize, test: fn(&Node)) -> Result<(), Failed> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
-use skep_e2e::{TestCluster, TestFleet, WITHIN};
+use skep_e2e::{Lines, TestCluster, TestFleet, WITHIN};
 use skep_testkit::fleet::{Family, Options, SERVER};
 use skep_testkit::wait_until;
 
@@ -105,7 +105,25 @@ fn pods_resolve_names_with_either_library() -> Result<()> {
             waited.with_context(|| format!("{expected} expected, found {found:?}"))?;
         }
     }
-    Ok(())
+    queries_are_shown(&test, &web)
+}
+
+fn queries_are_shown(test: &TestCluster, web: &str) -> Result<()> {
+    let dns = |args: &[&str]| test.cluster.skep_net(&[&["dns", "-n", "e2e-dns"], args].concat());
+    let ask = |name| lookup(|args| test.cluster.kubectl(args), "two", LIBRARIES[0], name);
+    ask("none.e2e-dns.svc.cluster.local.")?;
+    for (args, present, absent) in [
+        (&[][..], "e2e-dns/custom", "(node)"),
+        (&["stats", "--by", "name", "--pod", "one"], "alias.e2e-dns.svc.cluster.local.", "none."),
+        (&["stats", "--by", "code", "--pod", "two"], "NXDOMAIN", "REFUSED"),
+        (&["queries", "--recent", "--code", "nxdomain"], "none.e2e-dns", "NOERROR"),
+    ] {
+        let text = dns(args)?;
+        assert!(text.contains(present) && !text.contains(absent), "{args:?}: {text}");
+    }
+    assert!(dns(&["flush"])?.contains("FLUSHED"));
+    let lines = Lines::of(&mut test.cluster.skep_net_command(&["dns", "queries", "--pod", "e2e-dns/two"]))?;
+    test.wait_until("a live query", || ask("web").is_ok() && lines.any(|line| line.contains(web)))
 }
 
 /// Policies allow DNS by the label of upstream's DNS servers.

@@ -120,7 +120,26 @@ fn every_noun_answers(test: &TestCluster) -> Result<()> {
     let listed = std::process::Command::new("tar").arg("-tf").arg(&file).output()?;
     let listed = String::from_utf8(listed.stdout)?;
     assert!(listed.contains("/service.json") && listed.contains("/about.txt"), "{listed}");
-    Ok(())
+    an_archive_answers_as_the_node_did(test, &file.display().to_string())
+}
+
+fn an_archive_answers_as_the_node_did(test: &TestCluster, file: &str) -> Result<()> {
+    let net = |args: &str| test.cluster.skep_net(&args.split(' ').collect::<Vec<_>>());
+    for command in ["service list -n default", "endpoint list", "map get config", "node route list"] {
+        assert_eq!(net(&format!("{command} --from {file}"))?, net(command)?, "{command}");
+    }
+    for command in ["backend get echo", "ct list --nat", "flows --since 1h", "dns", "dns queries", "traffic", "verify"]
+    {
+        net(&format!("{command} --from {file}"))?;
+    }
+    assert_eq!(net(&format!("diff {file} {file}"))?.trim(), "no differences");
+    test.cluster.kubectl(&["create", "service", "clusterip", "later", "--tcp=80"])?;
+    test.wait_until("the new Service", || net("service get default/later").is_ok())?;
+    assert!(net(&format!("service get default/later --from {file}")).is_err());
+    let diff = test.cluster.skep_net_command(&["diff", file]).output()?;
+    let text = String::from_utf8(diff.stdout)?;
+    assert!(diff.status.code() == Some(1) && text.contains("default/later") && !text.contains("kube-dns"), "{text}");
+    test.cluster.kubectl(&["delete", "service", "later"]).map(drop)
 }
 
 #[test]
