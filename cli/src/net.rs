@@ -2,14 +2,14 @@
 
 mod archive;
 mod bugreport;
-mod diff;
-mod dns;
 mod capture;
 mod check;
 mod cluster;
 mod command;
 mod conntrack;
 mod context;
+mod diff;
+mod dns;
 mod events;
 mod explain;
 mod filter;
@@ -26,6 +26,7 @@ mod table;
 mod tables;
 mod tenant;
 mod top;
+mod traffic;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -97,7 +98,7 @@ async fn answer(args: NetArgs) -> Result<ExitCode> {
     let mut cx = Context::new(args.place, Printer::new(args.output, args.sort_by, args.watch));
     let noun = args.noun.without_aliases();
     anyhow::ensure!(cx.selector().is_none() || noun.takes_selector(), "this command takes no label selector: omit -l");
-cx.open_archive(&noun)?;
+    cx.open_archive(&noun)?;
     let run = async {
         loop {
             cx.select(args.filter.clone(), noun.subject(), noun.target()).await?;
@@ -122,6 +123,7 @@ async fn dispatch(cx: &Context, noun: &Noun) -> Result<ExitCode> {
         Noun::Explain(args) => explain::run(cx, args).await,
         Noun::Verify { repair, yes } => tables::verify(cx, *repair, *yes).await,
         Noun::Flows(args) => flows::run(cx, args).await,
+        Noun::Traffic(args) => traffic::run(cx, args).await,
         Noun::Drops => cx.list("drops", &[], policy::drops).await,
         Noun::Top => top::run(&cx.source().await?).await,
         Noun::Capture(args) => capture::run(&cx.source().await?, cx.out.filter(), args).await,
@@ -136,8 +138,8 @@ async fn dispatch(cx: &Context, noun: &Noun) -> Result<ExitCode> {
         Noun::Wait(args) => cluster::wait(cx, args).await,
         Noun::Lag => cluster::lag(cx).await,
         Noun::Bugreport { file } => bugreport::run(cx, file.as_deref()).await,
-Noun::Diff(args) => diff::run(cx, args).await,
-Noun::Dns(args) => dns::run(cx, args).await,
+        Noun::Diff(args) => diff::run(cx, args).await,
+        Noun::Dns(args) => dns::run(cx, args).await,
         Noun::Alias(_) => unreachable!("aliases are replaced first"),
     }
 }

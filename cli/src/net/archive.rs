@@ -217,10 +217,13 @@ mod tests {
 
     #[test]
     fn flows_are_filtered_back_from_the_time_of_the_archive() {
-        let flow = |minute: u8, verdict: &str| json!({"time": format!("1970-01-01T00:0{minute}:00Z"), "verdict": verdict});
+        let flow =
+            |minute: u8, verdict: &str| json!({"time": format!("1970-01-01T00:0{minute}:00Z"), "verdict": verdict});
         let (flows, node) = (json!([flow(1, "dropped"), flow(9, "refused"), flow(9, "audited")]), "n".repeat(200));
         let nodes = archive(&[(&format!("skep-net-{node}/flows.json"), &flows.to_string(), None)]).unwrap();
-        for (since_s, verdict, count) in [(600, "", Some(2)), (90, "", Some(1)), (90, "dropped", Some(0)), (0, "", None)] {
+        for (since_s, verdict, count) in
+            [(600, "", Some(2)), (90, "", Some(1)), (90, "dropped", Some(0)), (0, "", None)]
+        {
             let wanted = v1::WatchFlowsRequest { since_s, verdict: verdict.to_owned(), ..Default::default() };
             assert_eq!(nodes[&node].flows(&wanted).ok().map(|events| events.len()), count);
         }

@@ -11,8 +11,8 @@ use futures::StreamExt as _;
 use skep_observe::v1;
 
 use super::archive::{VERDICTS, table_name};
-use super::flows::history;
 use super::context::{Context, ask};
+use super::flows::history;
 use super::object::is_name;
 use super::source::Source;
 
@@ -73,21 +73,21 @@ fn directory(node: &str) -> String {
 /// The names and contents of a node's files: JSON for each noun, and failures in `errors.txt`.
 async fn files(source: &Source) -> Result<Vec<(String, String)>> {
     let (mut files, mut errors) = (Vec::new(), String::new());
-let mut add = |name: &str, answer: Result<String>| match answer {
-Ok(json) => files.push((format!("{name}.json"), json)),
-Err(error) => errors += &format!("{name}: {error:#}\n"),
-};
-let maps: Vec<v1::Map> = source.get("map", &[]).await.unwrap_or_default();
-// These names come from the node, and become file names.
-let maps = maps.iter().map(|map| map.name.as_str()).filter(|name| is_name(&name.replace('_', "-"))).take(MAPS_MAX);
-let plain = NOUNS.split(' ').map(|noun| (noun, None));
-let traffic = TRAFFIC_BY.map(|by| ("traffic", Some(("by", by))));
-for (noun, query) in plain.chain(traffic).chain(maps.map(|map| ("entries", Some(("map", map))))) {
-add(&table_name(noun, query.as_slice()), source.json(noun, query.as_slice()).await);
-}
-let wanted = v1::WatchFlowsRequest { since_s: u32::MAX, verdict: VERDICTS.join(","), ..Default::default() };
-let flows = async { anyhow::Ok(serde_json::to_string(&history(source.watch_flows(wanted).await?).await?)?) };
-add("flows", flows.await);
+    let mut add = |name: &str, answer: Result<String>| match answer {
+        Ok(json) => files.push((format!("{name}.json"), json)),
+        Err(error) => errors += &format!("{name}: {error:#}\n"),
+    };
+    let maps: Vec<v1::Map> = source.get("map", &[]).await.unwrap_or_default();
+    // These names come from the node, and become file names.
+    let maps = maps.iter().map(|map| map.name.as_str()).filter(|name| is_name(&name.replace('_', "-"))).take(MAPS_MAX);
+    let plain = NOUNS.split(' ').map(|noun| (noun, None));
+    let traffic = TRAFFIC_BY.map(|by| ("traffic", Some(("by", by))));
+    for (noun, query) in plain.chain(traffic).chain(maps.map(|map| ("entries", Some(("map", map))))) {
+        add(&table_name(noun, query.as_slice()), source.json(noun, query.as_slice()).await);
+    }
+    let wanted = v1::WatchFlowsRequest { since_s: u32::MAX, verdict: VERDICTS.join(","), ..Default::default() };
+    let flows = async { anyhow::Ok(serde_json::to_string(&history(source.watch_flows(wanted).await?).await?)?) };
+    add("flows", flows.await);
     let mut about = format!("skep {}\n", env!("CARGO_PKG_VERSION"));
     if matches!(source, Source::Daemon(_) | Source::Pins(_)) {
         let system = nix::sys::utsname::uname().context("read the kernel's release")?;

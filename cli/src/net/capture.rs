@@ -64,7 +64,7 @@ async fn capture(source: &Source, filter: &Filter, args: &CaptureArgs) -> Result
     let opened;
     let kernel = match source {
         Source::Remote(_) => bail!("--node cannot capture packets: run this command on the node, e.g. through ssh"),
-Source::Archive(_) => bail!("an archive has no packets: omit --from"),
+        Source::Archive(_) => bail!("an archive has no packets: omit --from"),
         Source::Pins(kernel) => &**kernel,
         Source::Daemon(_) => {
             opened = Inspector::open(&pin_dir(&source.status().await?.node)).context("open the node's maps")?;

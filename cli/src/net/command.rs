@@ -56,6 +56,8 @@ pub(super) enum Noun {
     Capture(capture::CaptureArgs),
     /// Drops: the number of dropped packets and connections, by reason.
     Drops,
+    /// Bytes and round-trip times by Service, workload, zone or connection.
+    Traffic(super::traffic::TrafficArgs),
     /// Trace a connection to a Service, name or URL, and say why it fails. The connection is
     /// simulated. With --live, trace a real one.
     Explain(ExplainArgs),
@@ -303,14 +305,21 @@ impl Noun {
         match self {
             Noun::Service(Service::History { .. }) => Subject::Own,
             Noun::Service(_) | Noun::Top => Subject::Services,
+            Noun::Traffic(args) => {
+                if args.lists_services() {
+                    Subject::Services
+                } else {
+                    Subject::Pods
+                }
+            }
             Noun::Policy(Policy::Rules(_)) => Subject::Identities,
             Noun::Policy(Policy::Identity(_) | Policy::Fqdn(_)) | Noun::Endpoint(_) | Noun::Flows(_) => Subject::Pods,
             Noun::Ct(CtArgs { verb: Ct::Show(Connections::Stats), .. }) => Subject::Nodes,
             Noun::Ct(_) | Noun::Backend(_) => Subject::Addresses,
             Noun::Status | Noun::Drops | Noun::Verify { .. } | Noun::Bugreport { .. } => Subject::Nodes,
             Noun::Node(_) | Noun::Map(_) | Noun::Prog(_) => Subject::Nodes,
-Noun::Diff(_) => Subject::Services,
-Noun::Dns(args) => args.subject(),
+            Noun::Diff(_) => Subject::Services,
+            Noun::Dns(args) => args.subject(),
             _ => Subject::Own,
         }
     }

@@ -97,7 +97,8 @@ impl Context {
         Self {
             out,
             target: None,
-            selects_nodes: false, archive: Vec::new(),
+            selects_nodes: false,
+            archive: Vec::new(),
             argument_namespace: OnceCell::new(),
             place,
             client,
@@ -107,27 +108,29 @@ impl Context {
         }
     }
 
-/// Reads the index of `--from`, whose nodes then stand in for the cluster.
-pub(super) fn open_archive(&mut self, noun: &Noun) -> Result<()> {
-let Some(path) = &self.place.from else { return Ok(()) };
-let is_live = matches!(noun, Noun::Explain(_) | Noun::Bugreport { .. } | Noun::Map(Map::Events { .. }));
-ensure!(!is_live, "this command needs a running node: omit --from");
-self.archive = super::archive::open(path)?;
-match self.archive.as_slice() {
-_ if self.place.cluster || self.place.node.is_some() => {}
-[(only, _)] => self.place.node = Some(only.clone()),
-_ => self.place.cluster = true,
-}
-Ok(())
-}
+    /// Reads the index of `--from`, whose nodes then stand in for the cluster.
+    pub(super) fn open_archive(&mut self, noun: &Noun) -> Result<()> {
+        let Some(path) = &self.place.from else { return Ok(()) };
+        let is_live = matches!(noun, Noun::Explain(_) | Noun::Bugreport { .. } | Noun::Map(Map::Events { .. }));
+        ensure!(!is_live, "this command needs a running node: omit --from");
+        self.archive = super::archive::open(path)?;
+        match self.archive.as_slice() {
+            _ if self.place.cluster || self.place.node.is_some() => {}
+            [(only, _)] => self.place.node = Some(only.clone()),
+            _ => self.place.cluster = true,
+        }
+        Ok(())
+    }
 
-/// Whether the nodes are those of an archive.
-pub(super) fn is_archive(&self) -> bool { self.place.from.is_some() }
+    /// Whether the nodes are those of an archive.
+    pub(super) fn is_archive(&self) -> bool {
+        self.place.from.is_some()
+    }
 
     /// # Errors
     /// There is no valid kubeconfig.
     pub(super) fn client(&self) -> Result<Client> {
-ensure!(!self.is_archive(), "this needs API objects, which an archive does not have: omit --from");
+        ensure!(!self.is_archive(), "this needs API objects, which an archive does not have: omit --from");
         if let Some(client) = self.client.get() {
             return Ok(client.clone());
         }
@@ -214,16 +217,18 @@ ensure!(!self.is_archive(), "this needs API objects, which an archive does not h
 
     /// A node that is reached through the API server.
     pub(super) async fn node(&self, name: &str) -> Result<Source> {
-if self.is_archive() {
-let found = self.archive.iter().find(|(node, _)| node == name).map(|(_, source)| source.clone());
-return found.with_context(|| format!("the archive has no node {name}: `skep net status` lists its nodes"));
-}
+        if self.is_archive() {
+            let found = self.archive.iter().find(|(node, _)| node == name).map(|(_, source)| source.clone());
+            return found.with_context(|| format!("the archive has no node {name}: `skep net status` lists its nodes"));
+        }
         Ok(Source::Remote(RemoteNode::new(self.client()?, name, self.tenant(name).await?)))
     }
 
     /// The nodes of the cluster, by name.
     pub(super) async fn all_nodes(&self) -> Result<Vec<(String, Source)>> {
-if self.is_archive() && self.selector().is_none() { return Ok(self.archive.clone()); }
+        if self.is_archive() && self.selector().is_none() {
+            return Ok(self.archive.clone());
+        }
         let client = self.client()?;
         let tenant = self.tenant("").await?;
         let selector = self.selector().filter(|_| self.selects_nodes);
@@ -244,7 +249,7 @@ if self.is_archive() && self.selector().is_none() { return Ok(self.archive.clone
         }
         let nodes = self.all_nodes().await.map_err(|error| match self.client.get() {
             Some(_) => error,
-None if self.is_archive() => error,
+            None if self.is_archive() => error,
             None => anyhow!("{}; without a kubeconfig, {}", crate::describe(&error), source::local_hint()),
         })?;
         ensure!(!nodes.is_empty(), "no nodes found: see `kubectl get nodes --show-labels`");

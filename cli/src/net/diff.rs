@@ -29,7 +29,11 @@ Exit codes: 0 equal, 1 different or failed, 3 equal except for tables that could
 
 /// The tables that all nodes should agree on.
 const SHARED: [Table; 5] = [
-    Table::of::<v1::Status>("status", &[], &["node", "uptime_s", "programming", "policy", "services", "endpoints", "counters"]),
+    Table::of::<v1::Status>(
+        "status",
+        &[],
+        &["node", "uptime_s", "programming", "policy", "services", "endpoints", "counters"],
+    ),
     Table::of::<v1::Config>("config", &[], &["node_ipv4", "node_ipv6", "overlay"]),
     Table::of::<v1::Service>("service", &["name", "address", "port", "protocol", "scope"], &["service"]),
     Table::of::<v1::Remote>("ipcache", &["prefix"], &["tunnel"]),
@@ -99,7 +103,8 @@ pub(super) async fn run(cx: &Context, args: &DiffArgs) -> Result<ExitCode> {
     let mut is_compared = false;
     for (node, a, b) in pairs {
         for table in SHARED.iter().chain(OWN.iter().filter(|_| args.all || !node.is_empty())) {
-            let read = async |source: &Source| anyhow::Ok(table.rows(source.get(table.noun, &[]).await?, cx.out.filter()));
+            let read =
+                async |source: &Source| anyhow::Ok(table.rows(source.get(table.noun, &[]).await?, cx.out.filter()));
             match tokio::try_join!(read(a), read(b)) {
                 Ok((a, b)) => changes.extend(compare(node, table.noun, &a, &b)),
                 Err(error) if first.len() == 1 && !is_compared => return Err(error),
@@ -123,7 +128,9 @@ pub(super) async fn run(cx: &Context, args: &DiffArgs) -> Result<ExitCode> {
 /// The nodes that an argument stands for.
 async fn side(cx: &Context, argument: Option<&str>) -> Result<BTreeMap<String, Source>> {
     let nodes = match argument {
-        Some(path) if Path::new(path).is_file() || path.ends_with(".tar") || !is_name(path) => archive::open(Path::new(path))?,
+        Some(path) if Path::new(path).is_file() || path.ends_with(".tar") || !is_name(path) => {
+            archive::open(Path::new(path))?
+        }
         Some(node) => vec![(node.to_owned(), cx.node(node).await.with_context(|| format!("find node {node}"))?)],
         None => match cx.chosen().await? {
             Some(source) => vec![(source.status().await?.node, source)],
@@ -193,7 +200,9 @@ fn compare(node: &str, table: &'static str, a: &BTreeMap<String, Fields>, b: &BT
 }
 
 fn text(changes: &[Change]) -> Text {
-    if changes.is_empty() { return Text::Plain("no differences".to_owned()); }
+    if changes.is_empty() {
+        return Text::Plain("no differences".to_owned());
+    }
     let node = if changes.iter().all(|it| it.node.is_empty()) { "+NODE" } else { "NODE" };
     let row = |it: &Change| {
         let cells: [&str; 6] = [&it.node, it.table, &it.key, &it.field, &it.first.join(", "), &it.second.join(", ")];

@@ -182,7 +182,10 @@ async fn stats(cx: &Context, scope: &[(&str, &str)], by: By) -> Result<ExitCode>
     }
     let rows = cx.out.sorted(groups)?;
     let row = |Group { name, counts }: &Group| {
-        [name.clone(), counts.queries.to_string(), counts.forwarded.to_string()].into_iter().chain(cells(counts)).collect::<Vec<_>>()
+        [name.clone(), counts.queries.to_string(), counts.forwarded.to_string()]
+            .into_iter()
+            .chain(cells(counts))
+            .collect::<Vec<_>>()
     };
     let columns = [title, "QUERIES", "FORWARDED", "NXDOMAIN", "SERVFAIL", "P50", "P99"];
     cx.out.print(&rows, || table(&columns, rows.iter().map(row)))
@@ -215,7 +218,8 @@ fn group(rows: impl Iterator<Item = Total>, by: By) -> Vec<Group> {
 }
 
 fn shares(all: &Counts, by: By) -> Vec<Share> {
-    let share = |(name, queries): (String, u64)| Share { name, queries, percent: 100.0 * queries as f64 / all.queries as f64 };
+    let share =
+        |(name, queries): (String, u64)| Share { name, queries, percent: 100.0 * queries as f64 / all.queries as f64 };
     match by {
         By::Code => all.codes.clone().into_iter().map(share).collect(),
         _ => (0..BUCKETS).map(bucket_name).zip(all.latency).filter(|(_, queries)| *queries > 0).map(share).collect(),
@@ -225,7 +229,8 @@ fn shares(all: &Counts, by: By) -> Vec<Share> {
 async fn queries(cx: &Context, scope: &[(&str, &str)], args: &QueriesArgs) -> Result<ExitCode> {
     let is_live = !args.recent && !cx.is_archive();
     ensure!(!is_live || !cx.out.is_sorted(), "a stream cannot be sorted: add --recent, or omit --sort-by");
-    let read = async |source: &Source| anyhow::Ok((source.clone(), source.get::<Vec<Query>>("dns-queries", scope).await?));
+    let read =
+        async |source: &Source| anyhow::Ok((source.clone(), source.get::<Vec<Query>>("dns-queries", scope).await?));
     let nodes = cx.each(read).await?;
     if !is_live {
         let lines = nodes.iter().flat_map(|(node, (_, rows))| rows.iter().map(move |query| Line { node, query }));
@@ -244,7 +249,13 @@ async fn queries(cx: &Context, scope: &[(&str, &str)], args: &QueriesArgs) -> Re
 }
 
 /// Prints a node's new queries until the output is closed. It outlasts restarts of the node.
-async fn follow(cx: &Context, scope: &[(&str, &str)], args: &QueriesArgs, (node, source): (String, Source), mut position: Position) -> Result<()> {
+async fn follow(
+    cx: &Context,
+    scope: &[(&str, &str)],
+    args: &QueriesArgs,
+    (node, source): (String, Source),
+    mut position: Position,
+) -> Result<()> {
     let mut has_failed = false;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -290,16 +301,34 @@ fn print(cx: &Context, args: &QueriesArgs, mut lines: Vec<Line<'_>>) -> Result<b
         let node = if cx.is_cluster() { format!("{node}  ") } else { String::new() };
         let (pod, Answer { domain, kind, code, .. }) = (or_node(&query.pod), &query.answer);
         let (took, path) = (duration(query.latency_us), if query.forwarded { "forwarded" } else { "local" });
-        printable(&format!("{time:.3}  {node}{pod}  {kind:4} {domain}  {code}  {}  {took}  {path}", addresses(&query.answer)))
+        printable(&format!(
+            "{time:.3}  {node}{pod}  {kind:4} {domain}  {code}  {}  {took}  {path}",
+            addresses(&query.answer)
+        ))
     })
 }
 
 fn upstreams_table(rows: &[Upstream]) -> Text {
     let row = |it: &Upstream| {
         let counts = [it.failed_checks, it.requests, it.responses.queries].map(|count| count.to_string());
-        [it.server.clone(), it.domains.join(","), it.health.clone()].into_iter().chain(counts).chain(cells(&it.responses)).collect::<Vec<_>>()
+        [it.server.clone(), it.domains.join(","), it.health.clone()]
+            .into_iter()
+            .chain(counts)
+            .chain(cells(&it.responses))
+            .collect::<Vec<_>>()
     };
-    let columns = ["SERVER", "DOMAINS", "HEALTH", "+FAILED-CHECKS", "REQUESTS", "RESPONSES", "NXDOMAIN", "SERVFAIL", "P50", "P99"];
+    let columns = [
+        "SERVER",
+        "DOMAINS",
+        "HEALTH",
+        "+FAILED-CHECKS",
+        "REQUESTS",
+        "RESPONSES",
+        "NXDOMAIN",
+        "SERVFAIL",
+        "P50",
+        "P99",
+    ];
     table(&columns, rows.iter().map(row))
 }
 

@@ -9,7 +9,9 @@ use serde_json::Value;
 use skep_observe::{port_name, v1};
 
 const SERVICE_FIELDS: [&str; 2] = ["service", "name"];
-const POD_FIELDS: [&str; 2] = ["pod", "receiver"];
+const POD_FIELDS: [&str; 5] = ["pod", "receiver", "workload", "client", "server"];
+/// Fields that may have a pod's workload in its place.
+const WORKLOAD_FIELDS: [&str; 3] = ["workload", "client", "server"];
 
 /// A row must match all filters. Nested fields count, such as the backends of a Service.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -48,7 +50,8 @@ impl Selection {
             None if field.ends_with("namespace") => Some(text),
             None => text.strip_prefix("namespace ").or_else(|| Some(text.split_once('/')?.0)),
         };
-        self.names.contains(text)
+        (WORKLOAD_FIELDS.contains(&field) && self.names.iter().any(|pod| is_workload(text, pod)))
+            || self.names.contains(text)
             || self.names.contains(object)
             || (namespace.is_some() && namespace == self.namespace.as_deref())
     }
@@ -104,7 +107,8 @@ impl Filter {
         is(self.service.is_some(), &|field, value| {
             SERVICE_FIELDS.contains(&field) && value.as_str().is_some_and(|held| is_service(held, service))
         }) && is(self.pod.is_some(), &|field, value| {
-            POD_FIELDS.contains(&field) && value.as_str() == self.pod.as_deref()
+            let Some((held, pod)) = value.as_str().zip(self.pod.as_deref()) else { return false };
+            (POD_FIELDS.contains(&field) && held == pod) || (WORKLOAD_FIELDS.contains(&field) && is_workload(held, pod))
         }) && is(self.address.is_some(), &|_, value| {
             self.address.is_some_and(|address| value.as_str().is_some_and(|held| is_address(held, address)))
         }) && is(self.port.is_some(), &|field, value| {
@@ -126,6 +130,10 @@ fn any(value: &Value, fits: &dyn Fn(&str, &Value) -> bool) -> bool {
 pub(super) fn is_service(held: &str, wanted: &str) -> bool {
     let held = port_name(held);
     held == wanted || held.rsplit_once(':').is_some_and(|(service, _)| service == wanted)
+}
+
+fn is_workload(held: &str, pod: &str) -> bool {
+    pod.starts_with(held) && skep_netmodel::workload(pod) == held
 }
 
 fn is_address(held: &str, wanted: IpAddr) -> bool {

@@ -29,8 +29,8 @@ pub(super) enum Source {
     Pins(Arc<Inspector>),
     /// Another node, reached through the API server.
     Remote(RemoteNode),
-/// A node in the archive of `skep net bugreport`.
-Archive(Arc<Archive>),
+    /// A node in the archive of `skep net bugreport`.
+    Archive(Arc<Archive>),
 }
 
 impl Source {
@@ -94,7 +94,7 @@ impl Source {
                 let found = skep_observe::get(kernel, noun, &owned().collect(), false)?;
                 found.with_context(|| format!("cannot reach the daemon, which `skep net {noun}` requires"))
             }
-Source::Archive(archive) => archive.json(noun, query),
+            Source::Archive(archive) => archive.json(noun, query),
             Source::Remote(node) => node.text(noun, query).await,
         }
     }
@@ -117,26 +117,26 @@ Source::Archive(archive) => archive.json(noun, query),
                 Ok(reply.map_err(node_error)?.into_inner().connections)
             }
             Source::Pins(kernel) => Ok(skep_observe::delete_connections(kernel, target.as_deref())?),
-Source::Archive(_) => bail!("an archive cannot be changed: omit --from"),
+            Source::Archive(_) => bail!("an archive cannot be changed: omit --from"),
             Source::Remote(_) => {
                 bail!("connections cannot be deleted through the API server: run this command on the node")
             }
         }
     }
 
-/// Empties DNS caches, and returns the number of their entries.
-pub(super) async fn flush_dns(&self, query: &[(&str, &str)]) -> Result<u64> {
-let json = match self {
-Source::Daemon(client) => {
-let query = query.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-let request = v1::GetRequest { query, ..v1::GetRequest::default() };
-client.clone().flush_dns(request).await.map_err(node_error)?.into_inner().json
-}
-Source::Remote(node) => node.post("dns-flush", query).await?,
-Source::Pins(_) | Source::Archive(_) => bail!("flushing the DNS cache requires a running daemon"),
-};
-serde_json::from_str(&json).context("decode the node's response")
-}
+    /// Empties DNS caches, and returns the number of their entries.
+    pub(super) async fn flush_dns(&self, query: &[(&str, &str)]) -> Result<u64> {
+        let json = match self {
+            Source::Daemon(client) => {
+                let query = query.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+                let request = v1::GetRequest { query, ..v1::GetRequest::default() };
+                client.clone().flush_dns(request).await.map_err(node_error)?.into_inner().json
+            }
+            Source::Remote(node) => node.post("dns-flush", query).await?,
+            Source::Pins(_) | Source::Archive(_) => bail!("flushing the DNS cache requires a running daemon"),
+        };
+        serde_json::from_str(&json).context("decode the node's response")
+    }
 
     /// Repairs the maps. Returns the remaining differences.
     ///
@@ -160,7 +160,7 @@ serde_json::from_str(&json).context("decode the node's response")
                 Ok(batches.map(|batch| Ok(batch.map_err(node_error)?.events)).boxed())
             }
             Source::Pins(_) => bail!("cannot reach the daemon, which reports the flows: start the node with `skep up`"),
-Source::Archive(archive) => Ok(futures::stream::iter([Ok(archive.flows(&wanted)?)]).boxed()),
+            Source::Archive(archive) => Ok(futures::stream::iter([Ok(archive.flows(&wanted)?)]).boxed()),
             Source::Remote(node) => node.watch_flows(&wanted).await,
         }
     }

@@ -92,7 +92,7 @@ fn transmit(ctx: *mut xdp_md, cx: &mut Context) -> u32 {
     let hops = cx.ip.hops() - 1;
     let written = rewrite(&mut frame, &mut cx.ip, &mut cx.flow, &cx.conn.entry.to)
         .and_then(|()| set_hops(&mut frame, &mut cx.ip, hops))
-        .and_then(|()| frame.store(0, &[route.fib.dmac, route.fib.smac]));
+        .and_then(|()| frame.store(0, &[cx.route.fib.dmac, cx.route.fib.smac]));
     count_bytes(if cx.conn.is_reply() { Metric::NodePortReverse } else { Metric::NodePortForward } as u32, len);
     count_bytes(if written.is_ok() { Metric::XdpForward } else { Metric::DropMalformed } as u32, len);
     if written.is_ok() { xdp_action::XDP_TX } else { xdp_action::XDP_DROP }

@@ -193,7 +193,7 @@ impl Account {
 }
 
 impl Inspector {
-    /// The pods of this node as `namespace/name`, by each [`TrafficKey::client`] that they can have.
+    /// Local pods as `namespace/name`, by each [`TrafficKey::client`] that they can have.
     ///
     /// # Errors
     /// A map cannot be read.

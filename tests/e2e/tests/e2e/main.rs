@@ -56,6 +56,7 @@ mod storage;
 mod streams;
 mod systemd;
 mod tenants;
+mod traffic;
 mod upgrade;
 mod usual_paths;
 mod webhooks;

@@ -48,6 +48,7 @@ mod sockets;
 mod sockets_v6;
 mod sources;
 mod survival;
+mod traffic;
 mod udp_peers;
 mod upstream;
 mod xdp;

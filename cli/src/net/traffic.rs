@@ -1,0 +1,85 @@
+//! `skep net traffic`: bytes and RTT.
+
+use std::process::ExitCode;
+
+use anyhow::{Result, ensure};
+use skep_observe::{TrafficRow, sum_traffic};
+
+use super::Text;
+use super::context::Context;
+use super::source::Source;
+use super::table::{or_dash, table};
+
+const EXAMPLES: &str = "Examples:
+  skep net traffic --cluster --by zone
+  skep net traffic --by connection --service shop/db --sort-by rtt_us";
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct TrafficArgs {
+    /// What a row stands for. A pair is a client's and a server's workload. Each connection is
+    /// counted on its client's node, so totals need --cluster.
+    #[arg(long, default_value = "service", value_parser = ["service", "workload", "zone", "pair", "connection"])]
+    by: String,
+}
+
+pub(super) async fn run(cx: &Context, args: &TrafficArgs) -> Result<ExitCode> {
+    let by = args.by.as_str();
+    ensure!(by != "zone" || cx.selector().is_none(), "zones have no labels: use -n, or --by workload");
+    // The rows of zones have no namespace to filter by.
+    let namespace = cx.namespace().filter(|_| by == "zone");
+    let query: Vec<_> = [("by", by)].into_iter().chain(namespace.map(|name| ("namespace", name))).collect();
+    let answers = cx.each(async |source: &Source| source.get::<Vec<TrafficRow>>("traffic", &query).await).await?;
+    let rows = sum_traffic(answers.into_iter().flat_map(|(_, rows)| rows));
+    let rows = if namespace.is_some() { cx.out.sorted(rows)? } else { cx.out.choose(rows)? };
+    cx.out.print(&rows, || text(by, &rows))
+}
+
+impl TrafficArgs {
+    /// Whether the label selector is for Services, and not for pods.
+    pub(super) fn lists_services(&self) -> bool {
+        self.by == "service"
+    }
+}
+
+/// A number of bytes, with a binary unit.
+pub(super) fn bytes(count: u64) -> String {
+    let power = count.max(1).ilog2() / 10;
+    let unit = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"].get(power as usize).copied().unwrap_or_default();
+    format!("{:.*} {unit}", usize::from(power > 0), count as f64 / 1024_f64.powi(power.cast_signed()))
+}
+
+fn text(by: &str, rows: &[TrafficRow]) -> Text {
+    let names: &[&str] = match by {
+        "service" => &["SERVICE", "OPEN"],
+        "workload" => &["WORKLOAD", "OPEN"],
+        "zone" => &["CLIENT", "SERVER", "OPEN"],
+        "pair" => &["CLIENT", "SERVER", "SERVICE", "OPEN"],
+        _ => &["PROTO", "CLIENT", "SOURCE", "SERVER", "DESTINATION", "SERVICE"],
+    };
+    let columns = [names, &["SENT", "RECEIVED", "RTT"]].concat();
+    let cell = |row: &TrafficRow, column: &str| match column {
+        "SERVICE" => or_dash(&row.service),
+        "WORKLOAD" => row.workload.clone(),
+        "PROTO" => row.protocol.clone(),
+        "CLIENT" => row.client.clone(),
+        "SOURCE" => row.source.clone(),
+        "SERVER" => row.server.clone(),
+        "DESTINATION" => row.destination.clone(),
+        "OPEN" => row.open.to_string(),
+        "SENT" => bytes(row.sent_bytes),
+        "RECEIVED" => bytes(row.received_bytes),
+        _ => row.rtt_us.map_or_else(|| "-".to_owned(), |us| format!("{:.2} ms", f64::from(us) / 1e3)),
+    };
+    table(&columns, rows.iter().map(|row| columns.iter().map(|column| cell(row, column)).collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_have_binary_units() {
+        assert_eq!([0, 1_023, 1_536, u64::MAX].map(bytes), ["0 B", "1023 B", "1.5 KiB", "16.0 EiB"]);
+    }
+}
