@@ -27,59 +27,60 @@ impl User {
     }
 }
 
-fn field(test: &TestCluster, object: &str, path: &str) -> Result<String> {
-    test.cluster.kubectl(&["get", object, "-o", &format!("jsonpath={{{path}}}")])
+/// Runs kubectl in the namespace of a side: `own` or [`SECRET`].
+fn kubectl(test: &TestCluster, side: &str, args: &str) -> Result<String> {
+    test.cluster.kubectl(&Vec::from_iter(format!("-n e2e-{side} {args}").split(' ')))
 }
 
 /// Each client reaches its own server, and is dropped at the other's.
-fn make_traffic(own: &TestCluster, other: &TestCluster) -> Result<()> {
-    let sides = [(own, "own"), (other, SECRET)];
-    for (test, name) in sides {
-        test.apply(&include_str!("tenants.yaml").replace("NAME", name))?;
+fn make_traffic(test: &TestCluster) -> Result<()> {
+    test.cluster.kubectl(&["create", "namespace", "e2e-secret"])?;
+    test.wait_until("a service account", || kubectl(test, SECRET, "get sa default").is_ok())?;
+    for side in ["own", SECRET] {
+        test.with_file("apply", &include_str!("tenants.yaml").replace("NAME", side), &["-n", &format!("e2e-{side}")])?;
     }
-    let reaches = |(test, name): (&TestCluster, &str), host: &str| {
-        let (pod, url) = (format!("{name}-client"), format!("http://{host}/name"));
-        test.cluster.kubectl(&["exec", &pod, "--", "timeout", "2", "wget", "-qO-", &url]).is_ok()
+    let reaches = |side: &str, host: &str| {
+        kubectl(test, side, &format!("exec {side}-client -- timeout 3 wget -qO- http://{host}/name")).is_ok()
     };
-    for side in sides {
-        own.wait_until("the Service to answer", || reaches(side, &format!("{}-web", side.1)))?;
+    for side in ["own", SECRET] {
+        test.wait_until("the Service to answer", || reaches(side, &format!("{side}-web")))?;
     }
-    for (side, (test, name)) in [(sides[0], sides[1]), (sides[1], sides[0])] {
-        let address = field(test, &format!("service/{name}-web"), ".spec.clusterIP")?;
-        own.wait_until("the policy to drop", || !reaches(side, &address))?;
+    for (side, other) in [("own", SECRET), (SECRET, "own")] {
+        let address = kubectl(test, other, &format!("get service {other}-web -o jsonpath={{.spec.clusterIP}}"))?;
+        test.wait_until("the policy to drop", || !reaches(side, &address))?;
     }
     Ok(())
 }
 
 #[test]
 fn a_tenant_inspects_its_namespace_and_learns_nothing_of_others() -> Result<()> {
-    let (own, other) = (TestCluster::shared("e2e-own")?, TestCluster::shared("e2e-secret")?);
+    let test = TestCluster::shared("e2e-own")?;
     let dir = tempfile::tempdir()?;
     let (admin, jane) = (User(dir.path().join("admin")), User(dir.path().join("jane")));
-    let config = own.cluster.kubectl(&["config", "view", "--flatten", "--minify", "-o", "json"])?;
+    let config = test.cluster.kubectl(&["config", "view", "--flatten", "--minify", "-o", "json"])?;
     std::fs::write(&admin.0, &config)?;
     let mut config: serde_json::Value = serde_json::from_str(&config)?;
-    let token = own.cluster.kubectl(&["create", "token", "default"])?;
+    let token = test.cluster.kubectl(&["create", "token", "default"])?;
     config["users"][0]["user"] = serde_json::json!({"token": token.trim()});
     std::fs::write(&jane.0, config.to_string())?;
     assert!(jane.raw(PATH).contains("Forbidden"));
-    own.cluster.kubectl(&[
+    test.cluster.kubectl(&[
         "create",
         "rolebinding",
         "view",
         "--clusterrole=view",
         "--serviceaccount=e2e-own:default",
     ])?;
-    make_traffic(&own, &other)?;
-    let (node, victim) =
-        (field(&own, "pod/own-web", ".spec.nodeName")?, field(&other, "pod/secret-web", ".status.podIP")?);
-    own.apply(&format!(
+    make_traffic(&test)?;
+    let node = kubectl(&test, "own", "get pod own-web -o jsonpath={.spec.nodeName}")?;
+    let victim = kubectl(&test, SECRET, "get pod secret-web -o jsonpath={.status.podIP}")?;
+    test.apply(&format!(
         "---\n{{apiVersion: v1, kind: Service, metadata: {{name: spy}}, spec: {{ports: [{{port: 80}}]}}}}\n---\n\
          {{apiVersion: v1, kind: Endpoints, metadata: {{name: spy}}, \
          subsets: [{{addresses: [{{ip: '{victim}'}}], ports: [{{port: 8080}}]}}]}}"
     ))?;
 
-    let client = field(&own, "pod/own-client", ".status.podIP")?;
+    let client = kubectl(&test, "own", "get pod own-client -o jsonpath={.status.podIP}")?;
     for (command, expected) in [
         ("ct list", &*client),
         ("service list", "e2e-own/own-web"),
@@ -92,7 +93,7 @@ fn a_tenant_inspects_its_namespace_and_learns_nothing_of_others() -> Result<()> 
         ("explain own-client svc/own-web", "allowed by e2e-own/own-policy"),
     ] {
         let mut text = String::new();
-        let seen = own.wait_until(command, || {
+        let seen = test.wait_until(command, || {
             text = jane.net(command).unwrap_or_else(|error| format!("failed: {error:#}"));
             text.contains(expected) && !text.starts_with("failed")
         });
