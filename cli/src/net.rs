@@ -104,7 +104,7 @@ async fn answer(args: NetArgs) -> Result<ExitCode> {
             cx.select(args.filter.clone(), noun.subject(), noun.target()).await?;
             let code = Box::pin(dispatch(&cx, &noun)).await?;
             let code = cx.exit_code(code);
-            if !args.watch {
+            if !args.watch || matches!(noun, Noun::Top(_) | Noun::Map(command::Map::Browse(_))) {
                 return anyhow::Ok(code);
             }
             tokio::time::sleep(WATCH_INTERVAL).await;
@@ -125,7 +125,7 @@ async fn dispatch(cx: &Context, noun: &Noun) -> Result<ExitCode> {
         Noun::Flows(args) => flows::run(cx, args).await,
         Noun::Traffic(args) => traffic::run(cx, args).await,
         Noun::Drops => cx.list("drops", &[], policy::drops).await,
-        Noun::Top => top::run(&cx.source().await?).await,
+        Noun::Top(args) => top::run(cx, args).await,
         Noun::Capture(args) => capture::run(&cx.source().await?, cx.out.filter(), args).await,
         Noun::Service(verb) => tables::service(cx, verb).await,
         Noun::Backend(verb) => tables::lookup(cx, "backend", verb.target(), find::backends, table::backends).await,

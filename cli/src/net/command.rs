@@ -75,8 +75,8 @@ pub(super) enum Noun {
     Wait(cluster::WaitArgs),
     /// The revision in each node's kernel, and the time from a commit to it. Slowest first.
     Lag,
-    /// Live view of Services by connections, connection rate, refusals, retransmits and latency.
-    Top,
+    /// Live view of bytes, RTT and load by Service, workload, zone or connection.
+    Top(super::top::TopArgs),
     /// Write the output of all these commands to a tar archive. It contains no secrets. Read it
     /// with --from.
     Bugreport {
@@ -191,6 +191,8 @@ pub(super) enum Connections {
 pub(super) enum Map {
     /// List all maps.
     List,
+    /// Search the maps in the terminal, and step from a Service to its entries.
+    Browse(super::top::BrowseArgs),
     /// Show the entries of one map.
     Get {
         /// The map's name.
@@ -304,7 +306,7 @@ impl Noun {
     pub(super) fn subject(&self) -> Subject {
         match self {
             Noun::Service(Service::History { .. }) => Subject::Own,
-            Noun::Service(_) | Noun::Top => Subject::Services,
+            Noun::Service(_) | Noun::Top(_) | Noun::Map(Map::Browse(_)) => Subject::Services,
             Noun::Traffic(args) => {
                 if args.lists_services() {
                     Subject::Services

@@ -159,6 +159,7 @@ pub(super) async fn node(cx: &Context, verb: &Node) -> Result<ExitCode> {
 
 pub(super) async fn map(cx: &Context, verb: &Map) -> Result<ExitCode> {
     match verb {
+        Map::Browse(args) => super::top::browse(cx, args).await,
         Map::List => cx.list("map", &[], table::maps).await,
         Map::Get { map } => cx.list("entries", &[("map", map)], table::entries).await,
         Map::Events { map } => events::follow(cx, map.as_deref()).await,

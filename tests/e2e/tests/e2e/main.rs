@@ -57,6 +57,7 @@ mod streams;
 mod systemd;
 mod tenants;
 mod traffic;
+mod terminal;
 mod upgrade;
 mod usual_paths;
 mod webhooks;

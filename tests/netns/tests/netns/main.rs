@@ -4,6 +4,7 @@
 mod announce;
 mod balancing;
 mod big_tcp;
+mod bpftool;
 mod capture;
 mod churn;
 mod client_ports;

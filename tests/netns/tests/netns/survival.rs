@@ -199,6 +199,7 @@ fn tables_grow_under_load_and_fail_no_connection() {
     });
     // They need 82 entries each, and have room for the next Services.
     assert!(size_of(&world, "SVC") >= 120 && size_of(&world, "BACKENDS") >= 120);
+    crate::bpftool::assert_field_names(&world);
     stream.write_all(b"ping").unwrap();
     stream.read_exact(&mut [0; 4]).unwrap();
     let last = SocketAddrV4::new(Ipv4Addr::new(10, 96, 1, 39), 80);
