@@ -124,7 +124,7 @@ async fn dispatch(cx: &Context, noun: &Noun) -> Result<ExitCode> {
         Noun::Verify { repair, yes } => tables::verify(cx, *repair, *yes).await,
         Noun::Flows(args) => flows::run(cx, args).await,
         Noun::Traffic(args) => traffic::run(cx, args).await,
-        Noun::Drops => cx.list("drops", &[], policy::drops).await,
+        Noun::Drops => tables::drops(cx).await,
         Noun::Top(args) => top::run(cx, args).await,
         Noun::Capture(args) => capture::run(&cx.source().await?, cx.out.filter(), args).await,
         Noun::Service(verb) => tables::service(cx, verb).await,

@@ -1,6 +1,7 @@
 //! What every command gets: the nodes to ask, the API client, the namespace and the printer.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::pin;
@@ -82,7 +83,8 @@ pub(super) struct Context {
     client: OnceCell<Client>,
     chosen: tokio::sync::OnceCell<Source>,
     names_node: bool,
-    is_partial: Cell<bool>,
+    /// The nodes that did not answer.
+    missing: RefCell<BTreeSet<String>>,
 }
 
 impl Context {
@@ -93,7 +95,7 @@ impl Context {
             place.socket = source::only_socket().filter(|_| place.kubeconfig.is_none() && place.context.is_none());
             place.cluster = place.socket.is_none();
         }
-        let (client, chosen, is_partial) = Default::default();
+        let (client, chosen, missing) = Default::default();
         Self {
             out,
             target: None,
@@ -104,7 +106,7 @@ impl Context {
             client,
             chosen,
             names_node,
-            is_partial,
+            missing,
         }
     }
 
@@ -300,15 +302,16 @@ impl Context {
         Ok(())
     }
 
-    /// Tells the user that the output lacks a node.
+    /// Tells the user once that the output lacks a node.
     pub(super) fn report_missing(&self, node: &str, error: &anyhow::Error) {
-        self.is_partial.set(true);
-        eprintln!("skep: no answer from node {node}: {}", super::table::printable(&crate::describe(error)));
+        if self.missing.borrow_mut().insert(node.to_owned()) {
+            eprintln!("skep: no answer from node {node}: {}", super::table::printable(&crate::describe(error)));
+        }
     }
 
     /// The exit code of a command that returned `code`. Forgets the nodes that did not answer.
     pub(super) fn exit_code(&self, code: ExitCode) -> ExitCode {
-        if self.is_partial.take() && code == ExitCode::SUCCESS { ExitCode::from(EXIT_PARTIAL) } else { code }
+        if !self.missing.take().is_empty() && code == ExitCode::SUCCESS { ExitCode::from(EXIT_PARTIAL) } else { code }
     }
 
     /// Prints the rows of a noun.
@@ -351,7 +354,7 @@ impl Context {
         }
         let mut merger = Merger::default();
         self.for_each(read, |node, rows| merger.add(node, &rows)).await?;
-        let mut merged = merger.finish::<T>(self.is_partial.get());
+        let mut merged = merger.finish::<T>(!self.missing.borrow().is_empty());
         merged.rows = self.out.choose(merged.rows)?;
         Ok(Rows { rows: merged.decode()?, merged: Some(merged) })
     }

@@ -23,6 +23,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// error.
 #[doc(alias = "limit")]
 const RESPONSE_BYTES_MAX: u64 = 1 << 30;
+/// The size of a flow event that `skep net` reads. A larger one ends the node's stream.
+#[doc(alias = "limit")]
+const EVENT_BYTES_MAX: u64 = 1 << 20;
 const RETRIES: u32 = 15;
 
 /// A node whose kubelet API is reached through the API server (`nodes/proxy`).
@@ -93,8 +96,9 @@ impl RemoteNode {
         let timeout = if self.tenant.is_some() { RESPONSE_TIMEOUT } else { NODE_TIMEOUT };
         let lines = tokio::time::timeout(timeout, self.open("flows", &query)).await;
         let lines = lines.ok().with_context(|| format!("node {} is not responding", self.name))?;
-        let lines = lines.with_context(|| format!("get flows from node {}", self.name))?.lines();
-        let event = |line: std::io::Result<String>| Ok(serde_json::from_str(&line?)?);
+        let lines = lines.with_context(|| format!("get flows from node {}", self.name))?;
+        let lines = futures::stream::try_unfold(Box::pin(lines), next_line);
+        let event = |line: Result<String>| Ok(serde_json::from_str(&line?)?);
         Ok(lines.map(event).ready_chunks(BATCH_MAX).map(|batch| batch.into_iter().collect()).boxed())
     }
 
@@ -120,6 +124,13 @@ impl RemoteNode {
         };
         http::Request::get(path).body(Vec::new()).context("the node's name is not valid")
     }
+}
+
+async fn next_line<R: AsyncBufRead + Unpin>(body: R) -> Result<Option<(String, R)>> {
+    let (mut body, mut line) = (body.take(EVENT_BYTES_MAX), String::new());
+    body.read_line(&mut line).await?;
+    anyhow::ensure!(body.limit() > 0, "a flow event is too large");
+    Ok((!line.is_empty()).then(|| (line, body.into_inner())))
 }
 
 /// Returns a client for the given kubeconfig, or for the one that kubectl uses.

@@ -85,6 +85,17 @@ pub(super) async fn status(cx: &Context) -> Result<ExitCode> {
     cx.out.rows(&rows, table::statuses)
 }
 
+pub(super) async fn drops(cx: &Context) -> Result<ExitCode> {
+    // Only a tenant gets the drops of a namespace.
+    if let Some(namespace) = cx.namespace()
+        && (!matches!(cx.chosen().await?, None | Some(Source::Remote(_)))
+            || !matches!(cx.tenant("").await, Ok(Some(_))))
+    {
+        eprintln!("skep: showing all namespaces: see skep net flows --since 1h --verdict dropped -n {namespace}");
+    }
+    cx.list("drops", &[], policy::drops).await
+}
+
 pub(super) async fn service(cx: &Context, verb: &Service) -> Result<ExitCode> {
     match verb {
         Service::List => {
