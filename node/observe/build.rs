@@ -10,5 +10,6 @@ fn main() -> std::io::Result<()> {
         let path = format!(".skep.inspect.v1.{message}");
         build = build.field_attribute(path, "#[serde(skip_serializing_if = \"Option::is_none\")]");
     }
+    build = build.field_attribute("Counter.unavailable", "#[serde(skip_serializing_if = \"String::is_empty\")]");
     build.compile_protos(&["proto/inspect.proto"], &["proto"])
 }

@@ -31,8 +31,9 @@ Examples:
 A connection is reported by the client's node, or by the node where it enters the cluster. Policy drops
 are reported by the pod's node. A `lost` line counts the events that overflowed the buffer.
 
-REASON of refusals: no_backend, unknown_port (the Service does not have it), reset (nothing listens at the
-backend), unanswered. REASON of drops: as in `skep net drops`.";
+REASON of refusals: no_backend, unknown_port (the Service does not have it), reset or port_unreachable
+(nothing listens at the backend), unanswered. REASON of drops: as in `skep net drops`; kernel_* are the
+kernel's own, such as kernel_netfilter_drop.";
 
 /// Arguments of `skep net flows`.
 #[derive(clap::Args)]

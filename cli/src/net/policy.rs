@@ -57,8 +57,14 @@ pub(super) fn resolved(rows: &[v1::Resolved]) -> Text {
 }
 
 pub(super) fn drops(rows: &[v1::Counter]) -> Text {
-    let row = |one: &v1::Counter| vec![one.name.clone(), one.packets.to_string(), one.bytes.to_string()];
-    table(&["REASON", "PACKETS", "BYTES"], rows.iter().map(row))
+    table(&["REASON", "PACKETS", "BYTES"], rows.iter().map(counter))
+}
+
+pub(super) fn counter(one: &v1::Counter) -> Vec<String> {
+    match one.unavailable.as_str() {
+        "" => vec![one.name.clone(), one.packets.to_string(), one.bytes.to_string()],
+        cause => vec![one.name.clone(), "-".to_owned(), format!("not traced: {cause}")],
+    }
 }
 
 pub(super) fn differences(rows: &[v1::Difference]) -> Text {

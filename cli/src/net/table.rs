@@ -400,8 +400,7 @@ pub(super) fn status(status: &v1::Status) -> Text {
             one.p50_ms, one.p99_ms, one.max_ms, one.last_ms, one.count
         );
     }
-    let row = |one: &v1::Counter| vec![one.name.clone(), one.packets.to_string(), one.bytes.to_string()];
-    let counters = table(&["COUNTER", "PACKETS", "BYTES"], status.counters.iter().map(row)).render(false);
+    let counters = table(&["COUNTER", "PACKETS", "BYTES"], status.counters.iter().map(super::policy::counter)).render(false);
     let _ = writeln!(out, "\n{counters}");
     Text::Plain(out)
 }

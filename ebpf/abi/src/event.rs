@@ -26,6 +26,8 @@ pub const REASON_UNANSWERED: u32 = 1_002;
 pub const REASON_UNKNOWN_BACKEND: u32 = 1_003;
 /// Reason of [`FlowEvent::reason`]: the policies of both ends allow the connection.
 pub const REASON_ALLOWED: u32 = 1_004;
+/// Reason of [`FlowEvent::reason`]: the backend answered with an ICMP port unreachable.
+pub const REASON_PORT_UNREACHABLE: u32 = 1_005;
 
 /// Rows of `WATCHES`.
 pub const WATCHES_MAX: usize = 8;
@@ -135,6 +137,7 @@ pub fn reason_name(reason: u32) -> &'static str {
         REASON_UNANSWERED => "unanswered",
         REASON_UNKNOWN_BACKEND => "unknown_backend",
         REASON_ALLOWED => "allowed",
+        REASON_PORT_UNREACHABLE => "port_unreachable",
         reason => Metric::ALL.iter().find(|metric| **metric as u32 == reason).map_or("", |metric| metric.name()),
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockPrefix, Capture, Config,
-    Counter, CtCounts, CtEntry, CtRow, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow,
+    Counter, CtCounts, CtEntry, CtRow, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, KERNEL_REASONS, KernelLayout, Link, MaglevRow,
     Metric, Name, NameKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Recent, RecentKey,
     Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, Sealed, ServiceStats, SockOrigin, SourcePrefix, Svc, SvcKey,
     TrafficBytes, TrafficKey, Tuple, UdpOriginKey, Versioned, WATCHES_MAX,
@@ -254,6 +254,10 @@ pub const RECENT: MapSpec = map::<RecentKey, Recent>("RECENT", MapKind::LruHash,
 /// New entries of `RECENT`, by the hash of their sender: a minute in the high half, and their
 /// number in the low half.
 pub const RECENT_RATES: MapSpec = map::<u32, u32>("RECENT_RATES", MapKind::Array, 0, size::RECENT_RATES);
+/// Offsets and drop reasons of the running kernel.
+pub const KERNEL_LAYOUT: MapSpec = map::<u32, KernelLayout>("KERNEL_LAYOUT", MapKind::Array, 0, 1);
+/// The kernel's own drops, by reason.
+pub const KERNEL_DROPS: MapSpec = map::<u32, Counter>("KERNEL_DROPS", MapKind::PerCpuArray, 0, KERNEL_REASONS);
 /// The settings of the active capture.
 pub const CAPTURE: MapSpec = map::<u32, Capture>("CAPTURE", MapKind::Array, F_MMAPABLE, 1);
 /// The addresses and ports to capture, as a set. Port 0 is any, and the other fields are those of
@@ -268,7 +272,7 @@ pub const NAMES: MapSpec = map::<NameKey, Name>("NAMES", MapKind::Hash, F_NO_PRE
 pub const LOGS: MapSpec = map::<(), ()>("AYA_LOGS", MapKind::RingBuf, 0, 1 << 17);
 
 /// Every map of a node.
-pub const MAPS: [MapSpec; 46] = [
+pub const MAPS: [MapSpec; 48] = [
     SVC,
     BACKENDS,
     MAGLEV,
@@ -312,6 +316,8 @@ pub const MAPS: [MapSpec; 46] = [
     FLOW_EVENTS,
     RECENT,
     RECENT_RATES,
+    KERNEL_LAYOUT,
+    KERNEL_DROPS,
     CAPTURE,
     CAPTURE_FILTER,
     PACKETS,

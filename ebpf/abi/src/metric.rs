@@ -102,6 +102,8 @@ pub enum Metric {
     MapReread = 87,
     /// The bytes of a connection were not counted, because `TRAFFIC` was full.
     TrafficNotKept = 88,
+    /// A drop by the kernel was not sent to flow watchers, because its pod has too many.
+    KernelDropNotReported = 90,
 }
 
 impl Metric {
@@ -109,7 +111,7 @@ impl Metric {
     pub const ROWS: u32 = 128;
 
     /// Every metric, by number.
-    pub const ALL: [Self; 48] = [
+    pub const ALL: [Self; 49] = [
         Self::DropNoBackend,
         Self::DropBackendRace,
         Self::DropMalformed,
@@ -158,6 +160,7 @@ impl Metric {
         Self::CtEvicted,
         Self::MapReread,
         Self::TrafficNotKept,
+        Self::KernelDropNotReported,
     ];
 
     /// The name in tables and metrics.
@@ -210,6 +213,7 @@ impl Metric {
             Self::FlowNotKept => "flow_not_kept",
             Self::CtEvicted => "ct_evicted",
             Self::MapReread => "map_reread",
+            Self::KernelDropNotReported => "kernel_drop_not_reported",
             Self::TrafficNotKept => "traffic_not_kept",
         }
     }

@@ -135,8 +135,12 @@ impl IpHeader {
         self.l4 - ETH_LEN - if self.v4 { V4_LEN } else { V6_LEN }
     }
 
+    /// Reads an IPv4 header at an offset.
+    ///
+    /// # Errors
+    /// As for [`IpHeader::parse`].
     #[inline(always)]
-    pub(crate) fn read_v4<P: Packet + ?Sized>(&mut self, packet: &P, at: usize) -> Result<(), Malformed> {
+    pub fn read_v4<P: Packet + ?Sized>(&mut self, packet: &P, at: usize) -> Result<(), Malformed> {
         let [first, fragment, hop_word, src, dst] = packet.words(at).ok_or(Malformed)?;
         self.first_word = first;
         let (first, fragment) = (u32::from_be(first), u32::from_be(fragment));
@@ -156,8 +160,12 @@ impl IpHeader {
         Ok(())
     }
 
+    /// Reads an IPv6 header at an offset.
+    ///
+    /// # Errors
+    /// As for [`IpHeader::parse`].
     #[inline(always)]
-    pub(crate) fn read_v6<P: Packet + ?Sized>(&mut self, packet: &P, at: usize) -> Result<(), Malformed> {
+    pub fn read_v6<P: Packet + ?Sized>(&mut self, packet: &P, at: usize) -> Result<(), Malformed> {
         self.src = Ip::from_words(packet.words(at + 8).ok_or(Malformed)?);
         self.dst = Ip::from_words(packet.words(at + 24).ok_or(Malformed)?);
         let [first, hop_word] = packet.words(at).ok_or(Malformed)?;

@@ -72,12 +72,15 @@ pub struct Context {
     pub egress: Egress,
     pub event: FlowEvent,
     pub reply: Reply,
+    pub socket: u64,
 
     // Kept between packets.
     /// The last row of `CONNTRACK` that this CPU has tried.
     pub cursor: u32,
     /// Hashes of the datagrams that have recently updated the flow history.
     pub sampled: [u32; 256],
+    /// Whether the ports of local pods answer SYNs, by their hash.
+    pub listeners: [u8; 4_096],
 }
 
 impl Context {

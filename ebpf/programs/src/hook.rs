@@ -3,6 +3,7 @@
 mod capture;
 mod cgroup;
 mod host;
+mod kfree_skb;
 mod l3;
 mod maintenance;
 mod pod;

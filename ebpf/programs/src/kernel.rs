@@ -1,6 +1,7 @@
 //! Safe wrappers of the kernel's helpers.
 
 pub mod fib;
+pub mod memory;
 pub mod skb;
 pub mod socket;
 pub mod tunnel;

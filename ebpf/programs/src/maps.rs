@@ -5,7 +5,7 @@ use aya_ebpf::macros::btf_map;
 use skep_abi::{
     Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockKey, Capture, Config, Counter,
     CtCounts, CtEntry, CtRow, Egress, Endpoint, F_MMAPABLE, F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey,
-    FragmentPorts, Ip, Link, MaglevRow, Metric, Origin, PacketHeader, Peer, PodNetns, PolicyEpoch, PolicyKey,
+    FragmentPorts, Ip, KERNEL_REASONS, KernelLayout, Link, MaglevRow, Metric, Origin, PacketHeader, Peer, PodNetns, PolicyEpoch, PolicyKey,
     PolicyRow, Recent, RecentKey, Remote, Resolved, ResolvedKey, RouteKey, RuleKey, Sealed, ServiceStats, SockOrigin,
     Source, Svc, SvcKey, TrafficBytes, TrafficKey, Tuple, UdpOriginKey, Versioned, WATCHES_MAX, size,
 };
@@ -87,6 +87,10 @@ pub static FLOW_EVENTS: RingBuf<FlowEvent, { size::FLOW_EVENTS }> = RingBuf::new
 pub static RECENT: LruHashMap<RecentKey, Recent, { size::RECENT }> = LruHashMap::new();
 #[btf_map]
 pub static RECENT_RATES: Array<u32, { size::RECENT_RATES }> = Array::new();
+#[btf_map]
+pub static KERNEL_LAYOUT: Array<KernelLayout, 1> = Array::new();
+#[btf_map]
+pub static KERNEL_DROPS: PerCpuArray<Counter, KERNEL_REASONS> = PerCpuArray::new();
 #[btf_map]
 pub static CAPTURE: Array<Capture, 1, MMAPABLE> = Array::new();
 #[btf_map]

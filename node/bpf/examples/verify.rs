@@ -46,6 +46,7 @@ fn load(elf: &[u8]) -> Result<bool> {
             Program::CgroupSock(program) => program.load(),
             Program::SockOps(program) => program.load(),
             Program::SchedClassifier(program) => program.load(),
+            Program::RawTracePoint(program) => program.load(),
             Program::Xdp(program) => program.load(),
             _ => return Err(format!("{name} has an unexpected type").into()),
         };

@@ -15,7 +15,7 @@ pub(crate) mod watch;
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::net::IpAddr;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -39,6 +39,7 @@ use crate::loader::load::Programs;
 use crate::loader::migrate::{Migration, TableSet};
 use crate::loader::options::{Options, Sizes};
 use crate::loader::pin::Pins;
+use crate::loader::tracepoint::trace_drops;
 use crate::loader::{attach, grow, uplink};
 use crate::{DebugLines, EndpointSpec, Error, LinkSpec, RemovedBackend, Xdp};
 
@@ -71,6 +72,8 @@ pub(crate) struct State {
     pub(crate) programs: Arc<Programs>,
     /// Set while programs still use maps of another layout.
     pub(crate) migration: Option<Migration>,
+    /// The link of the program that traces the kernel's drops.
+    tracer: Option<OwnedFd>,
     tables: Tables,
     rows: MappedRows<Backend>,
     maglev: MappedRows<MaglevRow>,
@@ -134,7 +137,8 @@ impl Datapath {
             xdp: options.xdp,
         };
         let config = write_config(&inspector, options, &attach_points)?;
-        let state = State { migration, ..State::restore(&pins, &inspector, Arc::new(programs), config)? };
+        let tracer = trace_drops(&pins, &programs)?;
+        let state = State { migration, tracer, ..State::restore(&pins, &inspector, Arc::new(programs), config)? };
         if state.migration.is_none() {
             attach_points.attach(&pins, &state.programs)?;
         }
@@ -438,6 +442,9 @@ impl Datapath {
         *self.inspector.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&inspector);
         state.programs = Arc::new(programs);
         state.reload(&self.pins, &inspector)?;
+        if state.tracer.take().is_some() {
+            state.tracer = trace_drops(&self.pins, &state.programs)?;
+        }
         let took_ms = start.elapsed().as_millis();
         tracing::info!(map = full.map, from = full.capacity, to = entries, took_ms, "resized full map");
         Ok(())
@@ -485,6 +492,7 @@ impl State {
         Ok(Self {
             programs,
             migration: None,
+            tracer: None,
             tables,
             rows,
             maglev,

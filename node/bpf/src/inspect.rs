@@ -9,6 +9,7 @@ pub(crate) mod entries;
 pub(crate) mod events;
 pub(crate) mod history;
 pub(crate) mod hook;
+pub(crate) mod kernel_drops;
 mod neighbours;
 pub(crate) mod policy;
 mod raw;

@@ -3,6 +3,7 @@
 pub(crate) mod btf;
 pub(crate) mod clock;
 pub(crate) mod clsact;
+pub(crate) mod drop_reasons;
 pub(crate) mod mapped;
 pub(crate) mod netlink;
 pub(crate) mod probe;

@@ -48,6 +48,8 @@ pub use inspect::events::{FlowEvents, event_time, netns_cookies};
 pub use inspect::sockets::{RemovedBackend, UdpSocketId};
 pub use inspect::stats::ServiceStatsRow;
 pub use inspect::{CounterRow, EndpointRow, Inspector, MapRow, ProgramRow};
+pub use inspect::kernel_drops::KernelDrops;
+pub use kernel::drop_reasons::reason_name;
 pub use kernel::probe::probe_kernel;
 pub use kernel::stack::NeighbourRow;
 pub use loader::options::{MapSizes, Options, Sizes, Timeouts};
@@ -60,5 +62,5 @@ pub use maintenance::reconnect::reconnect_udp_sockets;
 pub use maintenance::traffic::{MeteredConnection, TrafficMeter, TrafficReading};
 pub use skep_abi::{
     BackendKey, Be16, FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowWatch,
-    Metric, OVERLAY_VNI, SNAP_LEN_MAX, TUNNEL_PORT, WATCHED_SERVICES_MAX, WATCHES_MAX, reason_name,
+    Metric, OVERLAY_VNI, SNAP_LEN_MAX, TUNNEL_PORT, WATCHED_SERVICES_MAX, WATCHES_MAX,
 };

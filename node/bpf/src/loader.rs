@@ -7,5 +7,6 @@ pub(crate) mod load;
 pub(crate) mod migrate;
 pub(crate) mod options;
 pub(crate) mod pin;
+pub(crate) mod tracepoint;
 pub(crate) mod uplink;
 pub(crate) mod xdp;

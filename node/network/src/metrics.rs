@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Weak;
 
 use ipnet::IpNet;
-use skep_bpf::{Error, ServiceStatsRow};
+use skep_bpf::{Error, KernelDrops, ServiceStatsRow};
 use skep_netmodel::{Backend, BackendState, Ejection, PortName, WEIGHT_DEFAULT};
 use skep_observe::{Inspector, Verify as _};
 use skep_telemetry::{Component, Sample, labels, write_histograms, write_metric, write_pressure};
@@ -50,6 +50,16 @@ fn write_allocators(text: &mut String, inspector: &Inspector, pod_cidrs: &[IpNet
     Ok(())
 }
 
+fn write_kernel_drops(text: &mut String, drops: KernelDrops) {
+    let is_traced = Sample::new("", f64::from(matches!(drops, KernelDrops::Traced(_))));
+    write_metric(text, "skep_kernel_drops_traced", "gauge", "1 if the kernel's drops are traced", [is_traced]);
+    if let KernelDrops::Traced(rows) = drops {
+        let samples = rows.into_iter().map(|(name, row)| Sample::new(labels([("reason", name)]), row.packets as f64));
+        let help = "Packets of pods and Services that the kernel dropped";
+        write_metric(text, "skep_kernel_drops_total", "counter", help, samples);
+    }
+}
+
 /// Only unusual backends have samples, because there may be a million others.
 fn write_backends(text: &mut String, tables: &ServiceTables) {
     let specs = tables.written();
@@ -75,6 +85,7 @@ fn write_backends(text: &mut String, tables: &ServiceTables) {
 }
 
 fn write(text: &mut String, inspector: &Inspector, tables: &ServiceTables) -> Result<(), Error> {
+    write_kernel_drops(text, inspector.kernel_drops()?);
     let counters = inspector.counters()?;
     let count = |drops: bool, label: &'static str| {
         let rows = counters.iter().filter(move |row| DROPS.contains(&(row.metric as u32)) == drops);

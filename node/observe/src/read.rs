@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use skep_bpf::{EndpointRow, Error, Inspector, MapRow, OpenConnections, ProgramRow, RemoteRow};
+use skep_bpf::{KernelDrops, EndpointRow, Error, Inspector, MapRow, OpenConnections, ProgramRow, RemoteRow};
 use skep_netmodel::{BackendState, Hop, RouteSpec};
 use skep_tables::{BackendRow, IdentityEntry, PolicyEntry, ServiceRow};
 
@@ -151,12 +151,22 @@ pub fn status(kernel: &Inspector) -> Result<v1::Status, Error> {
         packets: row.packets,
         bytes: row.bytes,
         drop: row.metric.is_drop(),
+        unavailable: String::new(),
     });
     Ok(v1::Status {
         services: count(names.len()),
         endpoints: count(kernel.endpoints()?.len()),
-        counters: counters.collect(),
+        counters: counters.chain(kernel_drops(kernel)?).collect(),
         ..v1::Status::default()
+    })
+}
+
+fn kernel_drops(kernel: &Inspector) -> Result<Vec<v1::Counter>, Error> {
+    let named = |name: &str| v1::Counter { name: name.to_owned(), drop: true, ..v1::Counter::default() };
+    let row = |(name, skep_abi::Counter { packets, bytes })| v1::Counter { packets, bytes, ..named(name) };
+    Ok(match kernel.kernel_drops()? {
+        KernelDrops::Traced(rows) => rows.into_iter().map(row).collect(),
+        KernelDrops::Untraced(cause) => vec![v1::Counter { unavailable: cause.to_owned(), ..named("kernel") }],
     })
 }
 

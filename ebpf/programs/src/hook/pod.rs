@@ -13,6 +13,7 @@ use crate::hook::tc::{conclude, run};
 use crate::kernel::skb::{Skb, TC_NEXT};
 use crate::maps::{LINKS, SealedMap as _};
 use crate::observe::event::note_decision;
+use crate::observe::failure::note_delivery;
 use crate::observe::history::note_passed;
 use crate::pipeline::enforce::firewall::{self, Role};
 use crate::pipeline::{classify, deliver, enforce, parse, route, track, translate};
@@ -81,6 +82,7 @@ fn pod_ingress(ctx: TcContext) -> i32 {
             }
         }
         enforce::pods::check(skb, cx)?;
+        note_delivery(skb, cx);
         translate::after_policy(skb, cx)
     })
 }

@@ -19,9 +19,11 @@ use skep_abi::{
 use crate::kernel::coarse_ns;
 use crate::maps::{SOCK_ORIGIN, is_on};
 use crate::observe::event::report;
+use crate::observe::history::keep_event;
 use crate::observe::stats::{ESTABLISHED, RETRANSMITS, add_stat};
 use crate::observe::traffic::add_traffic;
 use crate::table::address::remote_flags;
+use crate::table::address::is_pods;
 use crate::table::backend::{answered, attempted, count_connection};
 use crate::table::service::is_frontend_for_pods;
 
@@ -30,8 +32,8 @@ const AF_INET: u32 = 2;
 const SRTT_SHIFT: u32 = 3;
 
 /// Tracks outgoing connections of pods and the host. The kernel calls this on the first SYN, on
-/// establishment and on each retransmit. Other changes of state only call it if the connection is
-/// counted, with traffic accounting, or while a watcher is active.
+/// establishment and on each retransmit. After the handshake, changes of state only call it if the
+/// connection is counted, or with traffic accounting.
 #[sock_ops]
 fn sock_ops(mut ctx: SockOpsContext) -> u32 {
     let ctx = &mut ctx;
@@ -50,8 +52,7 @@ fn sock_ops(mut ctx: SockOpsContext) -> u32 {
 /// call; others get it while a watcher is active.
 #[inline(always)]
 fn begin(ctx: &mut SockOpsContext) {
-    let mut follows_state = is_on(CONFIG_WATCHED);
-    if let Some(origin) = stored(ctx, if follows_state { BPF_SK_STORAGE_GET_F_CREATE } else { 0 }) {
+    if let Some(origin) = stored(ctx, if is_on(CONFIG_WATCHED) { BPF_SK_STORAGE_GET_F_CREATE } else { 0 }) {
         if origin.service == 0 {
             origin.row = now_us();
         } else {
@@ -59,10 +60,9 @@ fn begin(ctx: &mut SockOpsContext) {
         }
         if is_counted(origin) {
             count_connection(&backend(origin), 1);
-            follows_state = true;
         }
     }
-    set_callbacks(ctx, follows_state);
+    set_callbacks(ctx, true);
 }
 
 #[inline(always)]
@@ -82,7 +82,7 @@ fn establish(ctx: &mut SockOpsContext) {
     }
     if is_on(CONFIG_WATCHED) {
         let event = FlowEvent { service, latency_us, service_port, verdict: FLOW_FORWARDED, ..FlowEvent::default() };
-        report_connection(ctx, event);
+        report(&mut with_ends(ctx, event));
     }
     set_callbacks(ctx, follows_state || is_on(CONFIG_METERED));
 }
@@ -109,7 +109,7 @@ fn end(ctx: &mut SockOpsContext) {
         origin.row &= !SOCK_COUNTED;
         count_connection(&backend(origin), -1);
     }
-    if ctx.arg(0) == BPF_TCP_SYN_SENT && ctx.arg(1) == BPF_TCP_CLOSE && is_on(CONFIG_WATCHED) {
+    if ctx.arg(0) == BPF_TCP_SYN_SENT && ctx.arg(1) == BPF_TCP_CLOSE {
         fail(ctx);
     }
 }
@@ -163,7 +163,7 @@ fn latency(ctx: &SockOpsContext, origin: &SockOrigin) -> u32 {
     if latency_us == 0 { 1 } else { latency_us }
 }
 
-/// Handles a failed connection attempt.
+/// Handles a failed connection attempt. The history keeps those to Services, and resets by pods.
 #[inline(always)]
 fn fail(ctx: &mut SockOpsContext) {
     // SAFETY: the context is valid for the whole program.
@@ -173,24 +173,31 @@ fn fail(ctx: &mut SockOpsContext) {
     if let Some(origin) = stored(ctx, 0) {
         (service, service_port) = (origin.service, origin.port);
     }
-    report_connection(ctx, FlowEvent { service, service_port, reason, verdict: FLOW_REFUSED, ..FlowEvent::default() });
+    let event = FlowEvent { service, service_port, reason, verdict: FLOW_REFUSED, ..FlowEvent::default() };
+    let event = &mut with_ends(ctx, event);
+    if service != 0 || (is_answered && is_pods(&event.dst)) {
+        keep_event(event, &event.src, coarse_ns());
+    }
+    if is_on(CONFIG_WATCHED) {
+        report(event);
+    }
 }
 
-/// Reports a connection event, filling in both ends.
+/// Fills in both ends of a connection's event.
 #[inline(always)]
-fn report_connection(ctx: &SockOpsContext, event: FlowEvent) {
+fn with_ends(ctx: &SockOpsContext, event: FlowEvent) -> FlowEvent {
     let (src, dst) = ends(ctx.ops);
     // SAFETY: the context is valid for the whole program. The kernel has the remote port in network
     // order in the high half of the word, and the local one in host order.
     let (local, remote) = unsafe { ((*ctx.ops).local_port as u16, (*ctx.ops).remote_port >> 16) };
-    report(&mut FlowEvent {
+    FlowEvent {
         src,
         dst,
         src_port: Be16::new(local),
         dst_port: Be16::from_ne(remote),
         proto: PROTO_TCP,
         ..event
-    });
+    }
 }
 
 /// The local and the remote address.

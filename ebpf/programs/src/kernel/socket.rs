@@ -1,10 +1,13 @@
 //! Lookups of the sockets of the host and of pods.
 
+use aya_ebpf::bindings::bpf_sock;
 use aya_ebpf::helpers::{bpf_sk_lookup_udp, bpf_sk_release, bpf_skc_lookup_tcp};
 use skep_abi::{Be16, PROTO_TCP, PROTO_UDP, Tuple};
 use skep_global::global;
 
+use crate::kernel::memory::{field, is_readable};
 use crate::kernel::skb::Skb;
+use crate::maps::KERNEL_LAYOUT;
 
 /// The state of a listening socket.
 const TCP_LISTEN: u32 = 10;
@@ -15,11 +18,34 @@ pub const NODE_NETNS: u32 = u32::MAX;
 /// [`skep_abi::Endpoint::netns`] or [`NODE_NETNS`].
 #[global]
 pub fn socket_state(skb: Skb, netns: u32, tuple: &Tuple) -> u32 {
+    with_socket(skb, netns, tuple, |_, state| state)
+}
+
+/// Whether the listener for this tuple has a full accept queue. `scratch` must not be on the stack.
+#[global]
+pub fn is_accept_queue_full(skb: Skb, netns: u32, tuple: &Tuple, scratch: &mut u64) -> bool {
+    let Some(layout) = KERNEL_LAYOUT.get(0).filter(|_| is_readable()) else { return false };
+    with_socket(skb, netns, tuple, |socket, state| {
+        // SAFETY: the reference is valid. The verifier allows no arithmetic on the pointer, but
+        // takes what is read from a map for a number.
+        let address = unsafe {
+            core::ptr::write_volatile(scratch, socket as u64);
+            core::ptr::read_volatile(scratch)
+        };
+        *scratch = 0;
+        state == TCP_LISTEN
+            && field::<u32>(address, layout.sock_backlog) > field::<u32>(address, layout.sock_backlog_max)
+    })
+}
+
+/// Calls `read` with the socket for a tuple and its state, if there is one.
+#[inline(always)]
+fn with_socket<T: Default>(skb: Skb, netns: u32, tuple: &Tuple, read: impl FnOnce(*mut bpf_sock, u32) -> T) -> T {
     let v4 = [tuple.src.v4().to_ne(), tuple.dst.v4().to_ne(), tuple.ports()];
     // For IPv6, a `Tuple` begins like a `bpf_sock_tuple`.
     let (key, len) = if tuple.src.is_v4() { (v4.as_ptr(), 12) } else { ((&raw const *tuple).cast(), 36) };
     let (ctx, key, netns) = (skb.raw().cast(), key.cast_mut().cast(), netns.wrapping_sub(1).into());
-    // SAFETY: the helpers only read the key. The socket is released after its state was read.
+    // SAFETY: the helpers only read the key. The socket is released after it was read.
     unsafe {
         let (socket, state) = match tuple.proto {
             PROTO_TCP => {
@@ -27,13 +53,14 @@ pub fn socket_state(skb: Skb, netns: u32, tuple: &Tuple) -> u32 {
                 (socket, socket.as_ref().map_or(0, |socket| (&raw const socket.state).read_volatile()))
             }
             PROTO_UDP => (bpf_sk_lookup_udp(ctx, key, len, netns, 0), TCP_LISTEN),
-            _ => return 0,
+            _ => return T::default(),
         };
         if socket.is_null() {
-            return 0;
+            return T::default();
         }
+        let value = read(socket, state);
         bpf_sk_release(socket.cast());
-        state
+        value
     }
 }
 

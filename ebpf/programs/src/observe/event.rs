@@ -11,7 +11,7 @@ use skep_global::global;
 use skep_logic::{TCP_SYN, Transport, is_wanted};
 
 use crate::context::Context;
-use crate::kernel::now_ns;
+use crate::kernel::{coarse_ns, now_ns};
 use crate::kernel::skb::Skb;
 use crate::maps::{FLOW_EVENTS, WATCHES, count, is_on};
 use crate::observe::history::keep_event;
@@ -63,7 +63,7 @@ struct Search {
 #[inline(always)]
 pub fn report_and_keep(event: &mut FlowEvent) {
     if event.verdict & (FLOW_FORWARDED | FLOW_DECIDED) == 0 {
-        keep_event(event);
+        keep_event(event, &event.src, coarse_ns());
     }
     if is_on(CONFIG_WATCHED) {
         report(event);

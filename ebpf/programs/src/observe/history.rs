@@ -13,6 +13,7 @@ use skep_logic::{TCP_ACK, TCP_SYN, Transport};
 use crate::context::Context;
 use crate::kernel::coarse_ns;
 use crate::maps::{RECENT, RECENT_RATES, count};
+use crate::observe::failure::note_accepted;
 use crate::table::address::remote_flags;
 
 const NS_PER_MINUTE: u64 = 60_000_000_000;
@@ -27,6 +28,9 @@ pub fn note_passed(cx: &mut Context) {
         _ => false,
     };
     if is_kept {
+        if cx.ip.proto == PROTO_TCP && cx.is_from_pod() {
+            note_accepted(cx);
+        }
         keep_flow(&cx.flow.tuple);
     }
 }
@@ -48,36 +52,36 @@ fn keep_flow(tuple: &Tuple) {
     let (proto, verdict) = (tuple.proto, FLOW_FORWARDED);
     let mut key =
         RecentKey { src: tuple.dst, dst: tuple.src, port: tuple.src_port, proto, verdict, netns: 0, reason: 0 };
-    let is_tcp = proto == PROTO_TCP;
-    if refresh(&key, is_tcp.into()) {
+    let (is_tcp, now_ns) = (proto == PROTO_TCP, coarse_ns());
+    if refresh(&key, is_tcp.into(), now_ns) {
         return;
     }
     if !is_tcp {
         (key.src, key.dst, key.port) = (tuple.src, tuple.dst, tuple.dst_port);
-        if refresh(&key, 0) {
+        if refresh(&key, 0, now_ns) {
             return;
         }
     }
-    add(&key, &tuple.src, is_tcp.into(), 0);
+    add(&key, &tuple.src, is_tcp.into(), 0, now_ns);
 }
 
-/// Keeps a refusal or a drop.
+/// Keeps a refusal or a drop, within the rate of `sender`.
 #[global]
-pub fn keep_event(event: &FlowEvent) {
+pub fn keep_event(event: &FlowEvent, sender: &Ip, now_ns: u64) {
     let FlowEvent { src, dst, netns, reason, dst_port: port, proto, verdict, .. } = *event;
     let key = RecentKey { src, dst, netns, reason, port, proto, verdict };
-    if !refresh(&key, 1) {
-        add(&key, &event.src, 1, event.service);
+    if !refresh(&key, 1, now_ns) {
+        add(&key, sender, 1, event.service, now_ns);
     }
 }
 
 /// Updates an entry. False if there is none.
 #[inline(always)]
-fn refresh(key: &RecentKey, more: u32) -> bool {
+fn refresh(key: &RecentKey, more: u32, now_ns: u64) -> bool {
     let Some(recent) = RECENT.get_ptr_mut(key) else { return false };
     // SAFETY: the pointer is valid for the element. If another CPU
     // writes at the same time, the count is too low.
-    let (recent, now_ns) = (unsafe { &mut *recent }, coarse_ns());
+    let recent = unsafe { &mut *recent };
     // Datagrams rarely write, so that CPUs do not contend for the cache line.
     if more != 0 || recent.time_ns != now_ns {
         (recent.time_ns, recent.count) = (now_ns, recent.count.saturating_add(more));
@@ -87,14 +91,14 @@ fn refresh(key: &RecentKey, more: u32) -> bool {
 
 /// Adds an entry within the sender's rate, so that no sender flushes the history.
 #[inline(always)]
-fn add(key: &RecentKey, sender: &Ip, first: u32, service: u32) {
+fn add(key: &RecentKey, sender: &Ip, first: u32, service: u32, time_ns: u64) {
     let is_known = remote_flags(sender) & (REMOTE_PODS | REMOTE_NODE) != 0;
     let [_, b, _, d] = if is_known { sender.words() } else { [0; 4] };
     let hash = (u64::from(b) << 32 | u64::from(d) ^ key.netns).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48;
     let row = (hash as u32 & !1 | u32::from(key.verdict == FLOW_FORWARDED)) % (RECENT_GAP_ROW - 1);
     let Some(rate) = RECENT_RATES.get_ptr_mut(row) else { return };
     // SAFETY: as in `refresh`.
-    let (rate, time_ns) = (unsafe { &mut *rate }, coarse_ns());
+    let rate = unsafe { &mut *rate };
     let minutes = (time_ns / NS_PER_MINUTE) as u32;
     let minute = minutes << 16;
     let added = if *rate & !0xffff == minute { *rate & 0xffff } else { 0 };

@@ -7,6 +7,7 @@ use skep_logic::set_hops;
 use crate::context::Context;
 use crate::kernel::skb::{Skb, mark, redirect_peer};
 use crate::kernel::tunnel::encapsulate;
+use crate::observe::failure::note_delivery;
 use crate::step::{Step, Stop};
 
 /// Delivers the packet to the pod `cx.dst`.
@@ -14,6 +15,7 @@ use crate::step::{Step, Stop};
 pub fn to_pod(skb: Skb, cx: &mut Context) -> Step {
     hop(skb, cx)?;
     skb.store(0, cx.dst.macs(), false)?;
+    note_delivery(skb, cx);
     redirect_peer(cx.dst.ifindex)
 }
 

@@ -14,6 +14,7 @@ use skep_logic::Cause;
 pub use self::rewrite::{restore, rewrite_packet};
 use crate::context::Context;
 use crate::kernel::skb::Skb;
+use crate::observe::failure::note_reply;
 use crate::pipeline::{classify, route, track};
 use crate::rare::answer::reject;
 use crate::step::Step;
@@ -71,6 +72,7 @@ fn reverse(skb: Skb, cx: &mut Context) -> Step {
     } else if cx.conn.entry.flags & CT_SNAT != 0 {
         classify::destination(cx, true);
     }
+    note_reply(skb, cx);
     cx.count(skb, if cx.conn.is(CtKind::SERVICE) { Metric::NodePortReverse } else { Metric::MasqueradeReverse });
     rewrite_packet(skb, cx)
 }

@@ -1,7 +1,7 @@
 //! bpf(2) calls that aya lacks: batch operations, link updates and object info.
 
 use std::collections::BTreeSet;
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
@@ -22,6 +22,7 @@ const PROG_GET_FD_BY_ID: i32 = 13;
 const OBJ_GET_INFO_BY_FD: i32 = 15;
 const PROG_QUERY: i32 = 16;
 const BTF_LOAD: i32 = 18;
+const RAW_TRACEPOINT_OPEN: i32 = 17;
 const MAP_LOOKUP_BATCH: i32 = 24;
 const MAP_UPDATE_BATCH: i32 = 26;
 const MAP_DELETE_BATCH: i32 = 27;
@@ -519,6 +520,11 @@ pub(crate) fn link_create(program: BorrowedFd<'_>, target: u32, attach_type: u32
     let mut attr = [0u32; 12];
     attr[..4].copy_from_slice(&[raw(program), target, attach_type, flags]);
     bpf(LINK_CREATE, &mut attr).map(owned)
+}
+
+/// Attaches a program to a tracepoint, until the link is closed.
+pub(crate) fn raw_tracepoint_open(program: BorrowedFd<'_>, name: &CStr) -> io::Result<OwnedFd> {
+    bpf(RAW_TRACEPOINT_OPEN, &mut [name.as_ptr() as u64, u64::from(raw(program))]).map(owned)
 }
 
 /// Replaces an attached program atomically.

@@ -17,6 +17,7 @@ use crate::kernel::sys;
 use crate::loader::layout::create_map;
 use crate::loader::options::Sizes;
 use crate::loader::pin::Pins;
+use crate::loader::tracepoint;
 
 /// `ebpf/objects/datapath`, as `build.rs` has compressed it.
 static OBJECT: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/datapath"));
@@ -49,8 +50,19 @@ impl Programs {
 
     /// Loads some programs. All maps must be pinned, except that of socket storage.
     pub(crate) fn load_some(pins: &Pins, is_wanted: fn(&str) -> bool) -> Result<Self, Error> {
+        match Self::load_with(pins, &is_wanted, true) {
+            // A kernel in lockdown or without tracing refuses programs that read its memory.
+            Err(Error::Program { program, source }) => {
+                tracing::debug!(program, error = %source, "kernel refused the program; retrying without tracing");
+                Self::load_with(pins, &|name| is_wanted(name) && name != tracepoint::PROGRAM, false)
+            }
+            loaded => loaded,
+        }
+    }
+
+    fn load_with(pins: &Pins, is_wanted: &dyn Fn(&str) -> bool, reads_kernel: bool) -> Result<Self, Error> {
         let elf = object_bytes().context(|| "decompress the eBPF object".to_owned())?;
-        let mut object = open_object(&elf, pins).map_err(|source| Error::Object(Box::new(source)))?;
+        let mut object = open_object(&elf, pins, reads_kernel).map_err(|source| Error::Object(Box::new(source)))?;
         let queue = Mutex::new(object.programs_mut().filter(|(name, _)| is_wanted(name)).collect::<Vec<_>>());
         let load = |(name, program): (&str, &mut Program)| match load_program(program) {
             Ok(fd) => Ok((name.to_owned(), fd)),
@@ -92,6 +104,11 @@ impl Programs {
         self.by_name.iter().map(id).collect()
     }
 
+    /// A program that not all kernels load.
+    pub(crate) fn find(&self, name: &str) -> Option<&OwnedFd> {
+        self.by_name.get(name)
+    }
+
     /// A program by its name.
     pub(crate) fn get(&self, name: &str) -> &OwnedFd {
         self.by_name.get(name).expect("every program is loaded at the start")
@@ -106,7 +123,7 @@ pub(crate) fn object_bytes() -> io::Result<Vec<u8>> {
 }
 
 /// Parses the object and binds it to the pinned maps.
-fn open_object(elf: &[u8], pins: &Pins) -> Result<Ebpf, EbpfError> {
+fn open_object(elf: &[u8], pins: &Pins, reads_kernel: bool) -> Result<Ebpf, EbpfError> {
     /// Each new loader parses the kernel's BTF (aya 0.14), which takes longer than parsing our
     /// object, which does not use it.
     static LOADER: LazyLock<Mutex<EbpfLoader<'static>>> = LazyLock::new(|| {
@@ -118,7 +135,7 @@ fn open_object(elf: &[u8], pins: &Pins) -> Result<Ebpf, EbpfError> {
     for spec in &MAPS {
         loader.map_pin_path(spec.name, pins.map(spec));
     }
-    loader.load(elf)
+    loader.override_global("READS_KERNEL", if reads_kernel { &1_u32 } else { &0 }, true).load(elf)
 }
 
 fn load_program(program: &mut Program) -> Result<OwnedFd, ProgramError> {
@@ -127,6 +144,7 @@ fn load_program(program: &mut Program) -> Result<OwnedFd, ProgramError> {
         Program::CgroupSock(program) => program.load()?,
         Program::SockOps(program) => program.load()?,
         Program::SchedClassifier(program) => program.load()?,
+        Program::RawTracePoint(program) => program.load()?,
         Program::Xdp(program) => program.load()?,
         _ => return Err(ProgramError::UnexpectedProgramType),
     }

@@ -19,6 +19,7 @@ mod fragments;
 mod fuzz;
 mod history;
 mod host_port;
+mod kernel_drops;
 mod kube_proxy;
 mod layout;
 mod links;

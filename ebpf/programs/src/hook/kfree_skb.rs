@@ -1,0 +1,97 @@
+//! The kernel's own drops of pods' and Services' packets (ADR 345).
+
+use aya_ebpf::btf_maps::PerCpuArray;
+use aya_ebpf::macros::{btf_map, raw_tracepoint};
+use aya_ebpf::programs::RawTracePointContext;
+use skep_abi::{
+    Be16, Endpoint, FlowEvent, Ip, KernelLayout, NODE_POD, PROTO_SCTP, PROTO_TCP, PROTO_UDP, PodNetns, REMOTE_NODE,
+    SCOPE_EXTERNAL, Svc, SvcKey, TUNNEL_PORT,
+};
+use skep_global::global;
+use skep_logic::{ETH_LEN, IpHeader, Packet as _, Part, find};
+
+use crate::kernel::memory::{Linear, netns_of};
+use crate::maps::{KERNEL_LAYOUT, NODE_ADDRS, POD_NETNS, SealedMap as _, config};
+use crate::observe::failure::note_kernel_drop;
+use crate::table::address::{find_endpoint, is_pods, remote_flags};
+use crate::table::service::Services;
+
+/// Not part of the packet hooks' context, because this program can interrupt them.
+#[btf_map]
+static DROPPED: PerCpuArray<Dropped, 1> = PerCpuArray::new();
+
+#[repr(C)]
+struct Dropped {
+    packet: Linear,
+    ip: IpHeader,
+    event: FlowEvent,
+}
+
+/// Runs for the drops of all network namespaces, also those of other nodes on this kernel.
+#[raw_tracepoint(tracepoint = "kfree_skb")]
+fn kfree_skb(ctx: RawTracePointContext) -> Option<()> {
+    let (skb, reason, layout) = (ctx.arg::<u64>(0), ctx.arg::<u64>(2), KERNEL_LAYOUT.get(0)?);
+    let row = *layout.rows.get(reason as usize).filter(|row| **row != 0)?;
+    let (netns, mut pod) = (netns_of(skb, layout), PodNetns::default());
+    let is_in_node = netns == config()?.netns_cookie;
+    // SAFETY: the row belongs to this CPU, and the kernel does not let a program interrupt itself.
+    let dropped = unsafe { &mut *DROPPED.get_ptr_mut(0)? };
+    if !(is_in_node || POD_NETNS.read(netns, &mut pod)) || !parse_dropped(skb, layout, dropped) {
+        return None;
+    }
+    let Dropped { ip, event, .. } = dropped;
+    // TCP answers with a RST, which is a refusal or the end of a connection.
+    if ip.dst.is_multicast() || (reason == layout.no_socket.into() && ip.proto != PROTO_UDP) {
+        return None;
+    }
+    event.service = frontend_service(event);
+    let owner = match is_in_node {
+        true if event.service != 0 || is_of_any_pod(&ip.src) || is_of_any_pod(&ip.dst) || is_tunneled(event) => &ip.src,
+        // A pod can forge packets in its own namespace, so they count against its own rates.
+        false if is_of_endpoint(&ip.dst, pod.endpoint) => &ip.dst,
+        false if is_of_endpoint(&ip.src, pod.endpoint) => &ip.src,
+        _ => return None,
+    };
+    note_kernel_drop(event, owner, row.into(), (ETH_LEN + ip.l4) as u32 + u32::from(ip.payload_len));
+    Some(())
+}
+
+#[global]
+fn parse_dropped(skb: u64, layout: &KernelLayout, dropped: &mut Dropped) -> bool {
+    let Dropped { packet, ip, event } = dropped;
+    if !packet.open(skb, layout, ip) {
+        return false;
+    }
+    *event = FlowEvent { src: ip.src, dst: ip.dst, proto: ip.proto, ..FlowEvent::default() };
+    if matches!(ip.proto, PROTO_TCP | PROTO_UDP | PROTO_SCTP)
+        && ip.part != Part::Later
+        && let Some([ports]) = packet.words(ip.l4)
+    {
+        (event.src_port, event.dst_port) = (Be16::from_ne(ports), Be16::from_ne(ports >> 16));
+    }
+    true
+}
+
+/// The service whose frontend is the destination; 0 is none.
+#[global]
+fn frontend_service(event: &FlowEvent) -> u32 {
+    let mut key = SvcKey { addr: event.dst, port: event.dst_port, proto: event.proto, scope: SCOPE_EXTERNAL };
+    let mut frontend = Svc::default();
+    if find(&Services::OUTSIDE, &mut key, &mut frontend) { frontend.service } else { 0 }
+}
+
+#[global]
+fn is_of_any_pod(addr: &Ip) -> bool {
+    is_pods(addr) || NODE_ADDRS.read_or_default(*addr) == NODE_POD
+}
+
+#[global]
+fn is_of_endpoint(addr: &Ip, id: u32) -> bool {
+    let mut pod = Endpoint::default();
+    find_endpoint(addr, &mut pod) && pod.id == id
+}
+
+#[inline(always)]
+fn is_tunneled(event: &FlowEvent) -> bool {
+    event.proto == PROTO_UDP && event.dst_port.get() == TUNNEL_PORT && remote_flags(&event.src) & REMOTE_NODE != 0
+}

@@ -1,0 +1,45 @@
+//! Counters of the kernel's own drops of pods' and Services' packets.
+
+use skep_abi::{Counter, KERNEL_DROPS, KERNEL_LAYOUT, KernelLayout};
+
+use crate::kernel::drop_reasons::DROP_REASONS;
+use crate::kernel::table::{Table, possible_cpus};
+use crate::{Error, Inspector};
+
+/// The kernel's drops on a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KernelDrops {
+    /// The reasons that have occurred, named as by [`crate::reason_name`].
+    Traced(Vec<(&'static str, Counter)>),
+    /// Why they are not traced.
+    Untraced(&'static str),
+}
+
+impl Inspector {
+    /// The kernel's drops.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn kernel_drops(&self) -> Result<KernelDrops, Error> {
+        let names = match DROP_REASONS.as_ref() {
+            Ok(reasons) => &reasons.names,
+            Err(cause) => return Ok(KernelDrops::Untraced(cause)),
+        };
+        let Some(layout) = self.pins.open_map(&KERNEL_LAYOUT)? else {
+            return Ok(KernelDrops::Untraced("the node runs an older version of Skep"));
+        };
+        if Table::<u32, KernelLayout>::new(layout, KERNEL_LAYOUT).get(&0)? == Some(KernelLayout::default()) {
+            return Ok(KernelDrops::Untraced("the kernel does not allow tracing; see the node's log"));
+        }
+        let table = Table::<u32, Counter>::new(self.pins.require_map(&KERNEL_DROPS)?, KERNEL_DROPS);
+        let (cpus, mut rows) = (possible_cpus()?, Vec::new());
+        for (row, name) in names {
+            let per_cpu = table.per_cpu(*row, cpus)?;
+            let packets = per_cpu.iter().map(|counter| counter.packets).sum();
+            if packets != 0 {
+                rows.push((name.as_str(), Counter { packets, bytes: per_cpu.iter().map(|it| it.bytes).sum() }));
+            }
+        }
+        Ok(KernelDrops::Traced(rows))
+    }
+}

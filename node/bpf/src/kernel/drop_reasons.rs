@@ -1,0 +1,102 @@
+//! The running kernel's drop reasons and struct offsets, from its BTF (ADR 345).
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use skep_abi::{KERNEL_LISTEN_OVERFLOW, KERNEL_REASONS, KernelLayout, REASON_KERNEL};
+
+use crate::kernel::btf::{Btf, ENUM, STRUCT, Type};
+
+const LISTEN_OVERFLOW: &str = "TCP_LISTEN_OVERFLOW";
+
+/// Reasons that are not reported.
+const IGNORED: [&str; 21] = [
+    // Ordinary frees, and copies that nobody wanted.
+    "NOT_SPECIFIED",
+    "OTHERHOST",
+    "QUEUE_PURGE",
+    "SOCKET_CLOSE",
+    "SOCKET_FILTER",
+    "UNIX_DISCONNECT",
+    "UNIX_SKIP_OOB",
+    // Duplicates, keepalives and late segments, which healthy connections have.
+    "TCP_ABORT_ON_DATA",
+    "TCP_CLOSE",
+    "TCP_INVALID_SEQUENCE",
+    "TCP_OFOMERGE",
+    "TCP_OFO_DROP",
+    "TCP_OLD_ACK",
+    "TCP_OLD_DATA",
+    "TCP_OLD_SEQUENCE",
+    "TCP_RESET",
+    "TCP_RFC7323_PAWS_ACK",
+    "TCP_TOO_OLD_ACK",
+    // Skep's programs report their drops themselves.
+    "TC_EGRESS",
+    "TC_INGRESS",
+    "XDP",
+];
+
+/// What the programs need to know of the kernel, and the name of each row of `KERNEL_DROPS`.
+pub(crate) struct DropReasons {
+    pub(crate) layout: KernelLayout,
+    pub(crate) names: BTreeMap<u32, String>,
+}
+
+/// The running kernel's reasons, or why they are unknown.
+pub(crate) static DROP_REASONS: LazyLock<Result<DropReasons, String>> = LazyLock::new(|| {
+    const PATH: &str = "/sys/kernel/btf/vmlinux";
+    let bytes = std::fs::read(PATH).map_err(|error| format!("cannot read the kernel's BTF in {PATH}: {error}"))?;
+    decode(&Btf::parse(&bytes).ok_or("the kernel's BTF has an unknown format")?)
+});
+
+/// The name of a [`skep_abi::FlowEvent::reason`] on this host; empty if it has none.
+pub fn reason_name(reason: u32) -> &'static str {
+    let Some(row) = reason.checked_sub(REASON_KERNEL) else { return skep_abi::reason_name(reason) };
+    DROP_REASONS.as_ref().ok().and_then(|reasons| reasons.names.get(&row)).map_or("", String::as_str)
+}
+
+fn decode(btf: &Btf<'_>) -> Result<DropReasons, String> {
+    let lacks = |what: &str| format!("the kernel's BTF has no {what}");
+    let reasons = btf.find(ENUM, "skb_drop_reason").ok_or_else(|| lacks("enum skb_drop_reason"))?;
+    let values = (0..).step_by(2).map_while(|at| Some((btf.name(reasons.word(at)?)?, reasons.word(at + 1)?)));
+    let (mut rows, mut no_socket) = ([0; KERNEL_REASONS], 0);
+    let shown = |name: &str| format!("kernel_{}", name.to_ascii_lowercase());
+    let mut names = BTreeMap::from([(u32::from(KERNEL_LISTEN_OVERFLOW), shown(LISTEN_OVERFLOW))]);
+    for (name, value) in values.filter(|(_, value)| *value < u32::from(KERNEL_LISTEN_OVERFLOW)) {
+        let Some(name) = name.strip_prefix("SKB_DROP_REASON_").filter(|name| !IGNORED.contains(name)) else { continue };
+        let row = if name == LISTEN_OVERFLOW { KERNEL_LISTEN_OVERFLOW } else { value as u8 };
+        rows[value as usize] = row;
+        names.insert(row.into(), shown(name));
+        if name == "NO_SOCKET" {
+            no_socket = value;
+        }
+    }
+    let offset = |of: &str, member: &str| {
+        btf.find(STRUCT, of).and_then(|it| offset_of(btf, it, member)).ok_or_else(|| lacks(&format!("{of}.{member}")))
+    };
+    let layout = KernelLayout {
+        skb_head: offset("sk_buff", "head")?,
+        skb_tail: offset("sk_buff", "tail")?,
+        skb_network_header: offset("sk_buff", "network_header")?,
+        skb_protocol: offset("sk_buff", "protocol")?,
+        skb_dev: offset("sk_buff", "dev")?,
+        skb_dst: offset("sk_buff", "_skb_refdst")?,
+        dst_dev: offset("dst_entry", "dev")?,
+        dev_net: offset("net_device", "nd_net")?,
+        net_cookie: offset("net", "net_cookie")?,
+        sock_backlog: offset("sock", "sk_ack_backlog")?,
+        sock_backlog_max: offset("sock", "sk_max_ack_backlog")?,
+        no_socket,
+        rows,
+    };
+    Ok(DropReasons { layout, names })
+}
+
+/// The offset of a member in bytes, also inside anonymous structs and unions.
+fn offset_of<'a>(btf: &Btf<'a>, of: &Type<'a>, member: &str) -> Option<u32> {
+    btf.members(of).into_iter().find_map(|(name, id, bits)| match name {
+        "" => Some(bits / 8 + offset_of(btf, btf.get(id)?, member)?),
+        _ => (name == member).then_some(bits / 8),
+    })
+}
