@@ -15,10 +15,10 @@ use crate::steps::step;
 use crate::{build, debian, paths, shell, tools};
 
 /// The newest CoreDNS that conda-forge has.
-const COREDNS: &str = "1.8.4";
+pub(crate) const COREDNS: &str = "1.8.4";
 const GO: &str = "1.26.3";
 /// The newest Kubernetes that conda-forge has.
-const KUBERNETES: &str = "1.34.3";
+pub(crate) const KUBERNETES: &str = "1.34.3";
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Peer {

@@ -130,6 +130,13 @@ pub(crate) fn root(package: &str) -> Result<PathBuf> {
     Ok(root)
 }
 
+/// Returns a layer with packages and their dependencies.
+pub(crate) fn layer(packages: &[&str]) -> Result<Layer> {
+    let downloads = tempfile::tempdir_in(paths::cache())?;
+    download(packages, downloads.path())?;
+    unpack(closure(packages)?.iter().map(|file| downloads.path().join(file)))
+}
+
 /// Returns the archive with the images of the end-to-end tests.
 pub(crate) fn archive() -> Result<PathBuf> {
     images("debian", &RECIPES)

@@ -3,15 +3,15 @@
 use std::net::SocketAddr;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use skep_testkit::cluster::{Artifacts, kubeconfig, state_dir};
 use skep_testkit::fleet::{self, Family, Fleet, Options};
 
 use crate::build::{self, Profile};
 use crate::shell::say;
-use crate::{cluster, kubectl};
+use crate::{cluster, kubectl, upstream};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -22,11 +22,13 @@ Examples:
   ./x cluster exec 2 skep net verify
   ./x cluster down
   ./x cluster up --servers 3               # three control planes; see `skep server list`
+  ./x cluster up --upstream                # upstream's binaries, to try the chart in
 
 Nodes are named NAME-1, NAME-2, …; commands also accept just the number.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
+#[group(skip)]
 pub(crate) struct Args {
     /// The cluster's name.
     #[arg(long, default_value = "cluster", global = true)]
@@ -64,6 +66,14 @@ enum Verb {
 
 #[derive(clap::Args)]
 struct Up {
+    /// Run upstream's etcd, control plane, kubelet, kube-proxy and CoreDNS instead of Skep. The
+    /// nodes have Skep's image. Needs micromamba.
+    #[arg(long, conflicts_with_all = ["servers", "family", "routing", "listen", "server_args", "node_args"])]
+    upstream: bool,
+    #[command(flatten)]
+    of_upstream: upstream::Options,
+    #[command(flatten)]
+    build: build::Args,
     /// Number of servers.
     #[arg(long, default_value_t = 1)]
     servers: u8,
@@ -99,6 +109,19 @@ fn family(text: &str) -> Result<Family> {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let name = args.name.as_str();
+    if upstream::exists(name) {
+        return match &args.verb {
+            Verb::Up(_) => bail!("cluster {name} exists: remove it with ./x cluster --name {name} down"),
+            Verb::Down => exec(&mut upstream::script(name, "down")?),
+            Verb::LoadImage { file } => exec(upstream::script(name, "load-image")?.arg(file)),
+            Verb::Exec { node, words } => exec(upstream::script(name, "exec")?.arg(node).args(words)),
+            Verb::Cut { .. } | Verb::Heal => bail!("a cluster with --upstream has no partitions"),
+            Verb::Kubeconfig => {
+                println!("{}", kubeconfig(name).display());
+                Ok(ExitCode::SUCCESS)
+            }
+        };
+    }
     let open = || {
         Fleet::open(name, &Artifacts { skep: build::skep(Profile::Dev), kubectl: kubectl::path()?, images: Vec::new() })
     };
@@ -115,13 +138,24 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         }
         Verb::Heal => open()?.heal()?,
         Verb::LoadImage { file } => open()?.load_image(file)?,
-        Verb::Exec { node, words } => return exec(&open()?, node, words),
+        Verb::Exec { node, words } => {
+            let (fleet, (program, args)) = (open()?, words.split_first().context("no command given")?);
+            return exec(fleet.on_node(&fleet.find(node)?, program)?.args(args));
+        }
     }
     Ok(ExitCode::SUCCESS)
 }
 
 fn start(name: &str, up: &Up) -> Result<()> {
-    build::run(Profile::Dev)?;
+    let profile = up.build.profile();
+    if up.upstream {
+        fleet::remove(name, &build::skep(Profile::Dev))?;
+        ensure!(!state_dir(name).exists(), "{} exists: choose another --name", state_dir(name).display());
+        upstream::start(name, up.nodes, &up.of_upstream, profile)?;
+        println!("export KUBECONFIG={}", kubeconfig(name).display());
+        return Ok(());
+    }
+    build::run(profile)?;
     let mut node_args = up.node_args.clone();
     if up.routing != "native" {
         node_args.extend(["--routing".to_owned(), up.routing.clone()]);
@@ -135,7 +169,7 @@ fn start(name: &str, up: &Up) -> Result<()> {
         node_args,
         ..Options::default()
     };
-    let fleet = Fleet::start(name, &cluster::artifacts(Profile::Dev)?, options)?;
+    let fleet = Fleet::start(name, &cluster::artifacts(profile)?, options)?;
     say(&format!(
         "{} nodes are Ready after {} ms; logs and state: {}",
         up.nodes,
@@ -147,10 +181,8 @@ fn start(name: &str, up: &Up) -> Result<()> {
     Ok(())
 }
 
-fn exec(fleet: &Fleet, node: &str, words: &[String]) -> Result<ExitCode> {
-    let (program, args) = words.split_first().context("no command given")?;
-    let status =
-        fleet.on_node(&fleet.find(node)?, program)?.args(args).status().with_context(|| format!("start {program}"))?;
+fn exec(command: &mut Command) -> Result<ExitCode> {
+    let status = command.status().with_context(|| format!("start {}", command.get_program().display()))?;
     // A command killed by a signal exits with 128 plus the signal number, as in a shell.
     let code = status.code().or_else(|| Some(128 + status.signal()?)).unwrap_or(1);
     Ok(u8::try_from(code).map_or(ExitCode::FAILURE, ExitCode::from))

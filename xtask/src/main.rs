@@ -34,6 +34,7 @@ mod tables;
 mod test;
 mod tools;
 mod up;
+mod upstream;
 mod vm;
 
 use std::process::ExitCode;

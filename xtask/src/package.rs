@@ -72,7 +72,8 @@ pub(crate) fn pack(binaries: &[(Arch, PathBuf)], level: u8, out: &Path) -> Resul
         for packer in &packers {
             names.extend([packer.debian()?, packer.rpm()?, packer.archive()?]);
         }
-        names.push(write_image(&packers, out)?);
+        let binaries: Vec<_> = packers.iter().map(|packer| (packer.arch, packer.skep())).collect();
+        names.push(write_image(&binaries, &packers.first().context("nothing to package")?.version, out)?);
         Ok(names)
     })
 }
@@ -84,12 +85,17 @@ pub(crate) fn write_checksums(out: &Path, names: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Builds the image for servers, stores and the service proxy. A full node needs host binaries.
-fn write_image(packers: &[Packer], out: &Path) -> Result<String> {
-    let layer = |packer: &Packer| {
-        let mut entries = image::program(&packer.skep(), "bin/skep", 0o755)?;
+/// Writes the image of a binary for this machine into a directory, and returns its path.
+pub(crate) fn native_image(skep: &Path, out: &Path) -> Result<PathBuf> {
+    Ok(out.join(write_image(&[(Arch::NATIVE, skep.to_owned())], env!("CARGO_PKG_VERSION"), out)?))
+}
+
+/// Builds the image for servers, stores and the chart. A full node needs host binaries.
+fn write_image(binaries: &[(Arch, PathBuf)], version: &str, out: &Path) -> Result<String> {
+    let layer = |(_, skep): &(Arch, PathBuf)| {
+        let mut entries = image::program(skep, "bin/skep", 0o755)?;
         // For the pods of `skep bench cluster`.
-        let lab = packer.skep().with_file_name(LAB);
+        let lab = skep.with_file_name(LAB);
         if lab.exists() {
             entries.push(Entry::copy(&lab, &format!("bin/{LAB}"), 0o755)?);
         }
@@ -97,13 +103,12 @@ fn write_image(packers: &[Packer], out: &Path) -> Result<String> {
         entries.push(Entry::copy(&Path::new("/").join(ca_bundle), ca_bundle, 0o644)?);
         Layer::new(entries)
     };
-    let layers = packers.iter().map(layer).collect::<Result<Vec<_>>>()?;
+    let layers = binaries.iter().map(layer).collect::<Result<Vec<_>>>()?;
     let layers: Vec<[&Layer; 1]> = layers.iter().map(|layer| [layer]).collect();
-    let version = &packers.first().context("nothing to package")?.version;
     let tag = format!("localhost/skep:{}", version.replace('+', "_"));
     let image = Image { name: &tag, entrypoint: &["/bin/skep"], env: &["PATH=/bin"], ..Image::default() };
-    let images = packers.iter().zip(&layers);
-    let images = images.map(|(packer, layers)| Image { architecture: Some(packer.arch.name()), layers, ..image });
+    let images = binaries.iter().zip(&layers);
+    let images = images.map(|((arch, _), layers)| Image { architecture: Some(arch.name()), layers, ..image });
     let name = format!("skep-{version}.oci.tar");
     image::write(&out.join(&name), &images.collect::<Vec<_>>()).map(|()| name)
 }

@@ -1,0 +1,85 @@
+//! `./x cluster up --upstream`: a cluster of upstream's binaries, in which Skep's chart is tried.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::Result;
+use skep_testkit::cluster::state_dir;
+
+use crate::build::{self, Profile};
+use crate::compare::{COREDNS, KUBERNETES};
+use crate::image::{self, Entry, Image, Layer};
+use crate::steps::step;
+use crate::{debian, kubectl, package, paths, shell, tools};
+
+#[derive(clap::Args)]
+#[group(id = "upstream-options")]
+pub(crate) struct Options {
+    /// With --upstream, the pod network. `vxlan` is like Flannel's.
+    #[arg(long, requires = "upstream", default_value = "vxlan", value_parser = ["vxlan", "none"])]
+    pub(crate) cni: String,
+    /// With --upstream, kube-proxy's mode.
+    #[arg(long, requires = "upstream", default_value = "nftables", value_parser = ["nftables", "iptables", "none"])]
+    pub(crate) kube_proxy: String,
+}
+
+/// Whether the cluster of this name is one of upstream's binaries.
+pub(crate) fn exists(name: &str) -> bool {
+    state_dir(name).join("upstream").exists()
+}
+
+/// Starts the cluster. Its nodes have Skep's image and the demo's.
+pub(crate) fn start(name: &str, nodes: u8, options: &Options, profile: Profile) -> Result<()> {
+    build::binaries(profile, &build::RELEASED)?;
+    let (packages, work) = (packages()?, tempfile::tempdir_in(paths::cache())?);
+    let mut images = image::archives(profile)?;
+    images.push(step("build the images of kube-proxy and CoreDNS", || add_ons(&packages))?);
+    images.push(step("build Skep's image", || package::native_image(&build::skep(profile), work.path()))?);
+    let mut up = script(name, "up")?;
+    up.arg(packages).args([&nodes.to_string(), &options.cni, &options.kube_proxy]).args(images);
+    step("start the cluster", || shell::run(&mut up))
+}
+
+/// Returns a command of `tests/upstream/cluster.sh`.
+pub(crate) fn script(name: &str, verb: &str) -> Result<Command> {
+    let mut command = Command::new(paths::root().join("tests/upstream/cluster.sh"));
+    let own = [kubectl::path()?, build::skep(Profile::Dev)].map(|binary| binary.with_file_name(""));
+    let others = std::env::var_os("PATH").unwrap_or_default();
+    command
+        .env("PATH", std::env::join_paths(own.into_iter().chain(std::env::split_paths(&others)))?)
+        .args([name, verb]);
+    Ok(command)
+}
+
+fn packages() -> Result<PathBuf> {
+    let prefix = paths::cache().join(format!("tools/upstream-{KUBERNETES}"));
+    if !prefix.join("bin/kubeadm").exists() {
+        let all = format!(
+            "kubernetes-server=={KUBERNETES} kubernetes-node=={KUBERNETES} coredns=={COREDNS} etcd==3.4.16 cni-plugins==1.3.0"
+        );
+        step("install upstream's binaries", || tools::conda(&prefix, &all.split(' ').collect::<Vec<_>>()))?;
+    }
+    Ok(prefix)
+}
+
+/// Returns an archive of the images that kubeadm's add-ons name.
+fn add_ons(packages: &Path) -> Result<PathBuf> {
+    let archive = packages.join("add-ons.tar");
+    if !archive.exists() {
+        let mut entries = vec![
+            Entry::copy(&packages.join("bin/kube-proxy"), "usr/local/bin/kube-proxy", 0o755)?,
+            Entry::copy(&packages.join("bin/coredns"), "coredns", 0o755)?,
+        ];
+        // Debian's maintainer scripts would create these links.
+        for tool in ["iptables", "ip6tables"] {
+            let link =
+                |verb| Entry::Link { path: format!("usr/sbin/{tool}{verb}"), target: "xtables-nft-multi".into() };
+            entries.extend(["", "-save", "-restore"].map(link));
+        }
+        let layers = [&debian::layer(&["nftables", "iptables"])?, &Layer::new(entries)?];
+        let names = [format!("localhost/kube-proxy:v{KUBERNETES}"), format!("localhost/coredns:v{COREDNS}")];
+        let proxy = Image { name: &names[0], env: &["PATH=/usr/sbin"], layers: &layers, ..Image::default() };
+        image::write(&archive, &[proxy, Image { name: &names[1], entrypoint: &["/coredns"], ..proxy }])?;
+    }
+    Ok(archive)
+}
