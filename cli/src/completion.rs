@@ -28,7 +28,7 @@ struct Line<'a> {
     path: Vec<&'a str>,
     /// The values of flags, by their long names.
     flags: HashMap<&'a str, &'a str>,
-    positionals: usize,
+    positionals: Vec<&'a str>,
     /// A flag that still needs its value.
     pending: Option<&'a Arg>,
 }
@@ -63,7 +63,8 @@ fn answer(words: &[&str]) -> Vec<String> {
 
 impl<'a> Line<'a> {
     fn read(command: &'a Command, words: &[&'a str]) -> Self {
-        let mut line = Line { command, path: Vec::new(), flags: HashMap::new(), positionals: 0, pending: None };
+        let mut line =
+            Line { command, path: Vec::new(), flags: HashMap::new(), positionals: Vec::new(), pending: None };
         for &word in words {
             let flag = line.pending.take().map(|flag| (flag, Some(word))).or_else(|| line.flag(word));
             match (flag, line.command.find_subcommand(word)) {
@@ -73,7 +74,7 @@ impl<'a> Line<'a> {
                     line.path.push(below.get_name());
                     line.command = below;
                 }
-                (None, None) => line.positionals += 1,
+                (None, None) => line.positionals.push(word),
             }
         }
         line
@@ -110,7 +111,7 @@ impl<'a> Line<'a> {
                 flags.filter_map(|it| Some(describe(&format!("--{}", it.get_long()?), it.get_help()))).collect(),
             );
         }
-        if let Some(arg) = self.command.get_positionals().nth(self.positionals) {
+        if let Some(arg) = self.command.get_positionals().nth(self.positionals.len()) {
             return self.values(arg, word);
         }
         let commands = self.command.get_subcommands().filter(|below| !below.is_hide_set());
@@ -137,6 +138,10 @@ impl<'a> Line<'a> {
                 Names::Namespaced("pods")
             }
             ("target", ["net", "policy", ..]) => Names::Namespaced("networkpolicies"),
+            ("target", ["net", "wait"]) if self.positionals == ["policy"] => Names::Namespaced("networkpolicies"),
+            ("target", ["net", "wait"]) if !matches!(self.positionals[..], ["service" | "svc"]) => {
+                return Some(Vec::new());
+            }
             ("service" | "destination" | "target", ["net", ..]) => Names::Namespaced("services"),
             (_, ["net", "diff"]) if word.contains(['/', '.']) => return None,
             (_, ["net", "diff"]) if arg.is_positional() => Names::Global("nodes"),

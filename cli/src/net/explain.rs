@@ -88,7 +88,9 @@ impl From<v1::Explanation> for Leg {
 /// # Errors
 /// An end does not exist, or the client's node does not answer.
 pub(super) async fn run(cx: &Context, args: &ExplainArgs) -> Result<ExitCode> {
-    cx.note_namespace(&args.source);
+    for end in [&args.source, &args.destination].into_iter().filter(|end| !end.starts_with("node/")) {
+        cx.note_namespace(end);
+    }
     let mut client = Client::find(cx, &args.source).await?;
     let mut to = destination::find(cx, &client, args).await?;
     client.enter_at(cx, to.address).await?;

@@ -122,7 +122,11 @@ impl Lookup<'_> {
             let query = [("name", candidate.as_str()), ("server", address.as_str()), ("client", client)];
             let found = match self.client.node.get::<Resolution>("resolve", &query).await {
                 Ok(found) => found,
-                Err(_) if node.cluster_dns.contains(&server) => return self.read_services(&candidates, node).await,
+                Err(_)
+                    if node.cluster_dns.contains(&server) && optional(self.cx.tenant("")).await.flatten().is_some() =>
+                {
+                    return self.read_services(&candidates, node).await;
+                }
                 Err(error) => return Answer::Unknown(format!("cannot send DNS queries: {error:#}")),
             };
             // The node's server follows the search list itself, and answers with an alias.

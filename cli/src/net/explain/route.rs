@@ -87,12 +87,10 @@ fn each(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// The objects of all namespaces, or else of the user's.
+/// The objects of all namespaces, or those of a tenant's.
 async fn list(cx: &Context, api: &str, resource: &str) -> Value {
-    match get(cx, format!("{api}/{resource}")).await {
-        Some(all) => all,
-        None => get(cx, format!("{api}/namespaces/{}/{resource}", cx.default_namespace())).await.unwrap_or_default(),
-    }
+    let scope = optional(cx.tenant("")).await.flatten().map(|it| format!("/namespaces/{it}")).unwrap_or_default();
+    get(cx, format!("{api}{scope}/{resource}")).await.unwrap_or_default()
 }
 
 async fn get(cx: &Context, path: String) -> Option<Value> {
