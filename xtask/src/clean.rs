@@ -7,8 +7,8 @@ use skep_testkit::cluster::{remove, state_dir};
 use skep_testkit::fleet;
 
 use crate::build::{self, Profile};
-use crate::cluster;
-use crate::shell::say;
+use crate::shell::{self, say};
+use crate::{cluster, upstream};
 
 /// Removes every cluster that has state on this machine.
 pub(crate) fn run() -> Result<()> {
@@ -21,6 +21,9 @@ pub(crate) fn run() -> Result<()> {
     for name in names {
         if state_dir(&name).exists() {
             say(&format!("removing cluster {name}"));
+        }
+        if upstream::exists(&name) {
+            shell::run(&mut upstream::script(&name, "down")?)?;
         }
         fleet::remove(&name, &build::skep(Profile::Dev))?;
         remove(&name, &build::skep(Profile::Dev))?;

@@ -1,8 +1,11 @@
 //! The connection table, as an operator sees it.
 
+use std::net::UdpSocket;
+
 use anyhow::Result;
 use serde_json::Value;
 use skep_e2e::TestCluster;
+use skep_testkit::cluster::NODE;
 
 use crate::serve_echo;
 
@@ -25,4 +28,32 @@ fn a_full_table_is_reported_and_its_entries_can_be_deleted() -> Result<()> {
     assert!(count(&["list"])? <= 20, "only those that were refused come back");
     test.cluster.kubectl(&["delete", "pod", "greedy", "--grace-period=1"])?;
     test.wait_until("the pod's entries to go", || count(&["list"]).is_ok_and(|left| left == 0))
+}
+
+#[test]
+fn a_large_table_is_listed_in_pages_with_each_connection_once() -> Result<()> {
+    let test = TestCluster::start("e2e-ct-pages")?;
+    serve_echo(&test)?;
+    test.apply(
+        "{apiVersion: v1, kind: Service, metadata: {name: udp},
+          spec: {type: NodePort, selector: {app: echo}, ports: [{port: 8080, protocol: UDP, nodePort: 30053}]}}",
+    )?;
+    test.wait_until("the node port", || test.cluster.skep_net(&["service", "get", "default/udp"]).is_ok())?;
+    let ports = 10_000..30_000u16;
+    let send = |port| UdpSocket::bind(("0.0.0.0", port))?.send_to(b"x", (NODE, 30_053)).map(drop);
+    let list = |format| -> Result<String> {
+        test.cluster.outside.enter(|| ports.clone().try_for_each(send))??;
+        test.cluster.skep_net(&["ct", "list", "-o", format])
+    };
+
+    let rows: Vec<Value> = serde_json::from_str(&list("json")?)?;
+    let rows = rows.iter().filter(|row| row["destination_port"] == 30_053);
+    let mut listed: Vec<_> = rows.filter_map(|row| row["source_port"].as_u64()).collect();
+    assert!(!listed.is_sorted(), "pages are in the kernel's order");
+    listed.sort_unstable();
+    assert!(listed.into_iter().eq(ports.clone().map(u64::from)));
+    let table = list("wide")?;
+    assert_eq!((table.matches("PROTOCOL").count(), table.matches("default/udp").count()), (1, ports.len()));
+    assert!(table.lines().all(|line| line.split_whitespace().count() >= 10));
+    Ok(())
 }
