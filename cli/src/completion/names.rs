@@ -79,7 +79,7 @@ impl Names {
         let kind = |name: &str| KINDS.into_iter().find(|kind| kind[..3].contains(&name));
         let (kind, namespace) = match Vec::from_iter(word.split('/'))[..] {
             [_] => (kind(resource), own),
-            [first, _] if kind(first).is_some() => (kind(first), own),
+            [first, _] if kind(first).is_some() && !["services", "jobs"].contains(&first) => (kind(first), own),
             [namespace, _] => (kind(resource), namespace),
             [first, namespace, _] => (kind(first), namespace),
             _ => (None, own),

@@ -120,7 +120,8 @@ pub(super) async fn why_no_backend(client: &Client, namespace: &str, service: &s
 /// Says on standard error why Services have no backend, if there is a kubeconfig.
 pub(super) async fn diagnose(cx: &Context, services: &[v1::Service]) {
     let empty = services.iter().filter(|service| service.active == 0);
-    let names: BTreeSet<_> = empty.filter_map(|service| service.name.split(':').next()?.split_once('/')).collect();
+    let names: BTreeSet<_> =
+        empty.filter_map(|service| service.name.split([':', ' ']).next()?.split_once('/')).collect();
     for (namespace, name) in names.into_iter().take(DIAGNOSED_SERVICES_MAX) {
         let Ok(client) = cx.client() else { return };
         for line in why_no_backend(&client, namespace, name).await {

@@ -109,7 +109,7 @@ pub(super) async fn run(cx: &Context, args: &DiffArgs) -> Result<ExitCode> {
                 Ok((a, b)) => changes.extend(compare(node, table.noun, &a, &b)),
                 Err(error) if first.len() == 1 && !is_compared => return Err(error),
                 Err(error) => {
-                    cx.report_missing(&or_dash(node), &error);
+                    cx.report_missing(&format!("{} for {}", or_dash(node), table.noun), &error);
                     // A node that is down would time out once for each table.
                     if table.noun == "status" {
                         break;

@@ -137,7 +137,7 @@ impl DnsArgs {
 }
 
 pub(super) async fn run(cx: &Context, args: &DnsArgs) -> Result<ExitCode> {
-    let of_pod = cx.out.filter().pod.as_deref().and_then(|pod| pod.split('/').next());
+    let of_pod = cx.out.filter().pod.as_deref().and_then(|pod| Some(pod.split_once('/')?.0));
     let scope = of_pod.or(cx.namespace()).map(|namespace| ("namespace", namespace));
     let scope = scope.as_slice();
     match &args.verb {

@@ -20,9 +20,10 @@ use skep_observe::v1;
 use self::client::Client;
 use self::destination::Destination;
 use super::check::why_no_backend;
-use super::context::Context;
+use super::context::{Context, EXIT_PARTIAL};
+use super::output::warn;
 use super::source::Source;
-use super::table::{Text, or_dash};
+use super::table::{PADDING_MAX, Text, or_dash};
 
 /// Bounds the nodes on a packet's path: those of the client, the frontend and the backend.
 const NODES_MAX: usize = 4;
@@ -32,8 +33,6 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 const CONCURRENCY: usize = 8;
 /// The reasons that a mistake in a Service or its pods may have caused.
 const SERVICE_REASONS: [&str; 3] = ["no_backend", "no_local_backend", "not_listening"];
-/// The exit code if the path could not be followed to its end.
-const INCOMPLETE: u8 = 3;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -101,8 +100,8 @@ pub(super) async fn run(cx: &Context, args: &ExplainArgs) -> Result<ExitCode> {
     let legs = Vec::from_iter(to.failure.take().into_iter().chain(legs).chain(onward.iter().flatten().cloned()));
     cx.out.one(&legs, |legs| Text::Plain(text(legs)))?;
     if let Err(error) = onward {
-        eprintln!("skep: failed to follow the request through the ingress proxy: {error:#}");
-        return Ok(ExitCode::from(INCOMPLETE));
+        warn(&format!("failed to follow the request through the ingress proxy: {error:#}"));
+        return Ok(ExitCode::from(EXIT_PARTIAL));
     }
     Ok(exit_code(&legs))
 }
@@ -179,7 +178,7 @@ async fn ask_next_nodes(cx: &Context, first: Option<&v1::Outcome>) -> Vec<v1::Ex
             Ok(answer) => answers.push(answer),
             // The last response tells the user how to continue.
             Err(error) => {
-                eprintln!("skep: failed to query node {}: {error:#}", outcome.next.escape_debug());
+                warn(&format!("failed to query node {}: {error:#}", outcome.next.escape_debug()));
                 break;
             }
         }
@@ -224,7 +223,7 @@ fn exit_code(legs: &[Leg]) -> ExitCode {
         |leg: &Leg| leg.answer.outcome.iter().any(|it| matches!(it.verdict.as_str(), "forwarded" | "answered"));
     match legs.last().and_then(|leg| leg.answer.outcome.as_ref()?.question.as_ref()) {
         _ if !legs.iter().all(passes) => ExitCode::FAILURE,
-        Some(_) => ExitCode::from(INCOMPLETE),
+        Some(_) => ExitCode::from(EXIT_PARTIAL),
         None => ExitCode::SUCCESS,
     }
 }
@@ -234,7 +233,7 @@ fn text(legs: &[Leg]) -> String {
     for (number, Leg { answer, causes }) in legs.iter().enumerate() {
         let node = if answer.node.is_empty() { String::new() } else { format!(", on node {}", answer.node) };
         let _ = writeln!(out, "{} to {}{node}\n", answer.source, answer.destination);
-        let width = answer.steps.iter().map(|step| step.at.chars().count()).max().unwrap_or(0);
+        let width = answer.steps.iter().map(|step| step.at.chars().count()).max().unwrap_or(0).min(PADDING_MAX);
         for step in &answer.steps {
             let _ = writeln!(out, "  {:width$}  {}", step.at, step.decision);
             for entry in &step.entries {

@@ -10,7 +10,7 @@ use skep_observe::v1;
 
 use super::context::Context;
 use super::filter::Filter;
-use super::output::Printer;
+use super::output::{Printer, warn};
 use super::source::Source;
 
 /// Batches of events, until the node stops.
@@ -19,6 +19,9 @@ pub(super) type Batches = BoxStream<'static, Result<Vec<v1::FlowEvent>>>;
 /// How long an event is buffered to wait for earlier events from other nodes.
 const REORDER_DELAY: Duration = Duration::from_millis(500);
 const INTERVAL: Duration = Duration::from_millis(100);
+/// The events that `skep net flows --since` reads from a node. More are an error.
+#[doc(alias = "limit")]
+const HISTORY_EVENTS_MAX: usize = 1_000_000;
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(30);
 
 const FLOWS: &str = "\
@@ -89,7 +92,12 @@ pub(super) fn seconds(text: &str) -> Result<u32, String> {
 }
 
 pub(super) async fn history(batches: Batches) -> Result<Vec<v1::FlowEvent>> {
-    let events = tokio::time::timeout(HISTORY_TIMEOUT, batches.try_concat()).await;
+    let events = batches.try_fold(Vec::new(), async |mut all: Vec<v1::FlowEvent>, batch| {
+        all.extend(batch);
+        ensure!(all.len() <= HISTORY_EVENTS_MAX, "the flow history has more than {HISTORY_EVENTS_MAX} events");
+        Ok(all)
+    });
+    let events = tokio::time::timeout(HISTORY_TIMEOUT, events).await;
     events.ok().context("timed out: nodes of Skep 0.2 have no flow history")?
 }
 
@@ -159,7 +167,7 @@ impl Merged {
                 }
                 batch = self.events.next() => match batch {
                     Some((_, Ok(batch))) => self.waiting.add(batch, Instant::now()),
-                    Some((node, Err(error))) => eprintln!("skep: node {node}: {error:#}"),
+                    Some((node, Err(error))) => warn(&format!("node {node}: {error:#}")),
                     None => bail!("lost the connection to all nodes"),
                 },
             }

@@ -224,6 +224,11 @@ impl Printer {
     }
 }
 
+/// Writes to standard error. The message may quote a node or a tenant.
+pub(super) fn warn(message: &str) {
+    eprintln!("skep: {}", super::table::printable(message));
+}
+
 /// Orders null first, then numbers and addresses by value, and all else as text.
 pub(super) fn compare(a: &Value, b: &Value) -> Ordering {
     let address = |text: &str| text.split('/').next()?.parse::<std::net::IpAddr>().ok();

@@ -115,6 +115,8 @@ impl RemoteNode {
     }
 
     fn request(&self, noun: &str, query: &[(&str, &str)]) -> Result<http::Request<Vec<u8>>> {
+        // Another node may have chosen the name, and the request has the user's credentials.
+        anyhow::ensure!(super::object::is_name(&self.name), "invalid node name {:?}", self.name);
         let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
         let query: Vec<String> = query.iter().map(|(name, value)| format!("{name}={}", encode(value))).collect();
         let (node, query) = (&self.name, query.join("&"));

@@ -7,6 +7,9 @@ use skep_observe::v1;
 /// A longer cell does not widen its column, or one hostile row would pad all others.
 const WIDTH_MAX: usize = 256;
 
+/// The width to which a column is padded. A longer cell only shifts its own line.
+pub(super) const PADDING_MAX: usize = 256;
+
 /// Human-readable output.
 pub(crate) enum Text {
     /// Columns and rows. Columns that start with `+` are only shown by `-o wide`.
@@ -400,7 +403,8 @@ pub(super) fn status(status: &v1::Status) -> Text {
             one.p50_ms, one.p99_ms, one.max_ms, one.last_ms, one.count
         );
     }
-    let counters = table(&["COUNTER", "PACKETS", "BYTES"], status.counters.iter().map(super::policy::counter)).render(false);
+    let counters =
+        table(&["COUNTER", "PACKETS", "BYTES"], status.counters.iter().map(super::policy::counter)).render(false);
     let _ = writeln!(out, "\n{counters}");
     Text::Plain(out)
 }
@@ -427,6 +431,12 @@ pub(super) fn end(address: &str, port: u32) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_huge_cell_does_not_widen_other_lines() {
+        let text = table(&["A", "B"], [vec!["x".repeat(70_000), "y".to_owned()]].into_iter()).render(false);
+        assert_eq!(text.find('B'), Some(PADDING_MAX + 2));
+    }
 
     #[test]
     fn control_characters_are_escaped() {

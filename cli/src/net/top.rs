@@ -57,8 +57,8 @@ impl Drop for Terminal {
 /// There is no terminal, or no node answers the first request.
 pub(super) async fn run(cx: &Context, args: &TopArgs) -> Result<ExitCode> {
     ensure!(
-        stdout().is_terminal() && cx.out.is_table(),
-        "top requires a terminal, and has no -o: use `skep net traffic` or `skep net service stats` instead"
+        stdout().is_terminal() && cx.out.takes_remarks(),
+        "top requires a terminal, and has no -o or -w: use `skep net traffic` or `skep net service stats` instead"
     );
     show(cx, View { topic: Topic::Load(args.by), ..View::default() }).await
 }
@@ -69,8 +69,8 @@ pub(super) async fn run(cx: &Context, args: &TopArgs) -> Result<ExitCode> {
 /// There is no terminal, or the first request fails.
 pub(super) async fn browse(cx: &Context, args: &BrowseArgs) -> Result<ExitCode> {
     ensure!(
-        stdout().is_terminal() && cx.out.is_table(),
-        "the map browser requires a terminal, and has no -o: use `skep net map get` instead"
+        stdout().is_terminal() && cx.out.takes_remarks(),
+        "the map browser requires a terminal, and has no -o or -w: use `skep net map get` instead"
     );
     let Some(target) = args.target.as_deref() else { return show(cx, View::default()).await };
     let (map, service) = match cx.object(target) {

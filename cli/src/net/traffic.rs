@@ -28,7 +28,10 @@ pub(super) async fn run(cx: &Context, args: &TrafficArgs) -> Result<ExitCode> {
     ensure!(by != "zone" || cx.selector().is_none(), "zones have no labels: use -n, or --by workload");
     // The rows of zones have no namespace to filter by.
     let namespace = cx.namespace().filter(|_| by == "zone");
-    let query: Vec<_> = [("by", by)].into_iter().chain(namespace.map(|name| ("namespace", name))).collect();
+    // A node only sends the rows with the most bytes, so it must filter first.
+    let service = cx.out.filter().service.as_deref().map(|name| ("service", name));
+    let query: Vec<_> =
+        [("by", by)].into_iter().chain(service).chain(namespace.map(|name| ("namespace", name))).collect();
     let answers = cx.each(async |source: &Source| source.get::<Vec<TrafficRow>>("traffic", &query).await).await?;
     let rows = sum_traffic(answers.into_iter().flat_map(|(_, rows)| rows));
     let rows = if namespace.is_some() { cx.out.sorted(rows)? } else { cx.out.choose(rows)? };

@@ -28,7 +28,7 @@ impl Client {
     pub(super) async fn find(cx: &Context, text: &str) -> Result<Self> {
         let host = |node| Client { name: "node".to_owned(), node, pod: None };
         if text == "node" {
-            return Ok(host(cx.source().await?));
+            return Ok(host(cx.chosen().await?.context("name the client's node, as in node/worker-1")?));
         }
         if let Some(name) = text.strip_prefix("node/") {
             return Ok(host(cx.node(name).await?));

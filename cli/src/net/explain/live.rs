@@ -16,6 +16,7 @@ use super::destination::Destination;
 use super::{SERVICE_REASONS, causes, exit_code, simulate, text};
 use crate::net::context::{Context, ask};
 use crate::net::flows::{Batches, Merged, end};
+use crate::net::output::warn;
 use crate::net::source::Source;
 use crate::net::table::printable;
 
@@ -52,8 +53,8 @@ pub(super) async fn follow(cx: &Context, client: &Client, to: &Destination) -> R
     let mut nodes = Vec::new();
     match timeout(NODE_TIMEOUT, flows_of_others(cx, &own, &wanted)).await {
         Ok(Ok(others)) => nodes.extend(others),
-        Ok(Err(error)) => eprintln!("skep: failed to watch other nodes; tracing only {own}: {error:#}"),
-        Err(_) => eprintln!("skep: the API server is not responding; tracing only node {own}"),
+        Ok(Err(error)) => warn(&format!("failed to watch other nodes; tracing only {own}: {error:#}")),
+        Err(_) => warn(&format!("the API server is not responding; tracing only node {own}")),
     }
     // Watch this node last, so that the other nodes see the whole connection.
     nodes.push((own, source.watch_flows(wanted).await?));
@@ -117,7 +118,7 @@ async fn flows_of_others(cx: &Context, own: &str, wanted: &v1::WatchFlowsRequest
     nodes.retain(|(name, _)| name != own);
     let watch = async |source: &Source| source.watch_flows(wanted.clone()).await;
     let answers: Vec<_> = ask(&nodes, &watch).collect().await;
-    let report = |error: &anyhow::Error| eprintln!("skep: {error:#}");
+    let report = |error: &anyhow::Error| warn(&format!("{error:#}"));
     Ok(answers.into_iter().filter_map(|(name, batches)| Some((name, batches.inspect_err(report).ok()?))).collect())
 }
 

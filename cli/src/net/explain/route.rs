@@ -11,6 +11,7 @@ use super::client::optional;
 use super::destination::EXPLAINED_ADDRESSES_MAX;
 use super::{Leg, add_causes, causes, connect, refused, step};
 use crate::net::context::Context;
+use crate::net::object::is_name;
 use crate::net::source::Source;
 
 const GATEWAY_API: &str = "/apis/gateway.networking.k8s.io/v1";
@@ -78,8 +79,9 @@ pub(super) async fn published(cx: &Context, host: &str) -> Option<(String, IpAdd
     let route = each(&routes["items"]).find(|route| each(&route["spec"]["hostnames"]).any(is_host))?;
     let parent = &route["spec"]["parentRefs"][0];
     let namespace = parent["namespace"].as_str().or(route["metadata"]["namespace"].as_str())?;
-    let gateway =
-        get(cx, format!("{GATEWAY_API}/namespaces/{namespace}/gateways/{}", parent["name"].as_str()?)).await?;
+    // The route's author chooses the name, and the request has the user's credentials.
+    let name = parent["name"].as_str().filter(|name| is_name(name) && is_name(namespace))?;
+    let gateway = get(cx, format!("{GATEWAY_API}/namespaces/{namespace}/gateways/{name}")).await?;
     describe("Gateway", &gateway, "/status/addresses/0/value")
 }
 
