@@ -5,9 +5,10 @@ use aya_ebpf::macros::btf_map;
 use skep_abi::{
     Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockKey, Capture, Config, Counter,
     CtCounts, CtEntry, CtRow, Egress, Endpoint, F_MMAPABLE, F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey,
-    FragmentPorts, Ip, KERNEL_REASONS, KernelLayout, Link, MaglevRow, Metric, Origin, PacketHeader, Peer, PodNetns, PolicyEpoch, PolicyKey,
-    PolicyRow, Recent, RecentKey, Remote, Resolved, ResolvedKey, RouteKey, RuleKey, Sealed, ServiceStats, SockOrigin,
-    Source, Svc, SvcKey, TrafficBytes, TrafficKey, Tuple, UdpOriginKey, Versioned, WATCHES_MAX, size,
+    FragmentPorts, Ip, KERNEL_REASONS, KernelLayout, Link, MaglevRow, Metric, Origin, PacketHeader, Peer, PodNetns,
+    PolicyEpoch, PolicyKey, PolicyRow, Recent, RecentKey, Remote, Resolved, ResolvedKey, RouteKey, RuleKey, Sealed,
+    ServiceStats, SockOrigin, Source, Svc, SvcKey, TrafficBytes, TrafficKey, Tuple, UdpOriginKey, Versioned,
+    WATCHES_MAX, size,
 };
 
 const NO_PREALLOC: usize = F_NO_PREALLOC as usize;

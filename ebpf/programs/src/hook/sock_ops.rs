@@ -22,8 +22,8 @@ use crate::observe::event::report;
 use crate::observe::history::keep_event;
 use crate::observe::stats::{ESTABLISHED, RETRANSMITS, add_stat};
 use crate::observe::traffic::add_traffic;
-use crate::table::address::remote_flags;
 use crate::table::address::is_pods;
+use crate::table::address::remote_flags;
 use crate::table::backend::{answered, attempted, count_connection};
 use crate::table::service::is_frontend_for_pods;
 
@@ -190,14 +190,7 @@ fn with_ends(ctx: &SockOpsContext, event: FlowEvent) -> FlowEvent {
     // SAFETY: the context is valid for the whole program. The kernel has the remote port in network
     // order in the high half of the word, and the local one in host order.
     let (local, remote) = unsafe { ((*ctx.ops).local_port as u16, (*ctx.ops).remote_port >> 16) };
-    FlowEvent {
-        src,
-        dst,
-        src_port: Be16::new(local),
-        dst_port: Be16::from_ne(remote),
-        proto: PROTO_TCP,
-        ..event
-    }
+    FlowEvent { src, dst, src_port: Be16::new(local), dst_port: Be16::from_ne(remote), proto: PROTO_TCP, ..event }
 }
 
 /// The local and the remote address.

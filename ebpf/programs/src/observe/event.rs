@@ -11,8 +11,8 @@ use skep_global::global;
 use skep_logic::{TCP_SYN, Transport, is_wanted};
 
 use crate::context::Context;
-use crate::kernel::{coarse_ns, now_ns};
 use crate::kernel::skb::Skb;
+use crate::kernel::{coarse_ns, now_ns};
 use crate::maps::{FLOW_EVENTS, WATCHES, count, is_on};
 use crate::observe::history::keep_event;
 

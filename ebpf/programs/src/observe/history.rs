@@ -19,7 +19,7 @@ use crate::table::address::remote_flags;
 const NS_PER_MINUTE: u64 = 60_000_000_000;
 
 /// Keeps the flow of a pod's packet that has passed the policies. Of TCP, only the answer to a SYN
-/// counts, so that a scan of closed ports leaves no entries.
+/// counts, so that a scan of closed ports leaves no forwarded flows.
 #[inline(always)]
 pub fn note_passed(cx: &mut Context) {
     let is_kept = match cx.ip.proto {
