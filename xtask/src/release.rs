@@ -14,7 +14,7 @@ use crate::{package, paths, tools};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const CARGO_SBOM: &str = "0.10.0";
-const CHART: &str = "skep-service-proxy";
+const CHART: &str = "skep-network";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn the_chart_has_this_version() {
-        let chart = include_str!("../../deploy/skep-service-proxy/Chart.yaml");
+        let chart = include_str!("../../deploy/skep-network/Chart.yaml");
         assert!(chart.contains(&format!("\nversion: {VERSION}\nappVersion: {VERSION}\n")), "{chart}");
     }
 }

@@ -15,7 +15,7 @@ use skep_testkit::{Cgroup, Netns, Process, wait_until};
 
 use crate::clients::tool;
 
-const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/skep-service-proxy");
+const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/skep-network");
 /// The node's name and address, an external client, and a host with another backend.
 const NODE: &str = "stock-1";
 const NODE_IP: &str = "198.18.40.1";
@@ -113,7 +113,7 @@ impl Stock {
         stock.apply(&format!("apiVersion: v1\nkind: Node\nmetadata: {{name: {NODE}}}\n"))?;
         // The proxy uses the service account of its DaemonSet, with that role's permissions.
         fs::copy(stock.path("admin"), stock.path("proxy"))?;
-        let token = stock.kubectl(&["-n", "kube-system", "create", "token", "skep-service-proxy"])?;
+        let token = stock.kubectl(&["-n", "kube-system", "create", "token", "skep-network"])?;
         let config = |args: &[&str]| {
             let file = stock.path("proxy");
             read(Command::new(kubectl()?).arg("--kubeconfig").arg(file).arg("config").args(args))

@@ -1,5 +1,19 @@
 # Nodes need Linux 6.1 or newer, cgroup v2 and bpffs.
 
+# observe:       builds its tables and reports, but changes no traffic.
+# service-proxy: takes over from kube-proxy.
+# network:       the pod network, Services and policies, for a cluster without a CNI plugin.
+mode: observe
+
+# When a node's service proxy takes over. label: while the node has the label network.skep.io/service-proxy=skep.
+# always: at once, for a cluster without kube-proxy.
+takeover: label
+# How long a node that returns to kube-proxy waits for the connections that Skep translates. Then they break.
+drainTimeout: 3m
+
+# The port for the kubelet's probes and for /metrics, on each node's 127.0.0.1.
+probePort: 10267
+
 # The API server's own address, e.g. https://192.0.2.10:6443. Required, because the `kubernetes` Service works only once a proxy
 # runs.
 server: ""

@@ -1,13 +1,13 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: skep-service-proxy
+  name: skep-network
   namespace: {{ .Release.Namespace }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: skep:service-proxy
+  name: skep:network
 rules:
   - apiGroups: [""]
     resources: [services, nodes]
@@ -15,6 +15,10 @@ rules:
   - apiGroups: [""]
     resources: [events]
     verbs: [create, patch]
+  # The condition SkepNetwork, and the label network.skep.io/serving.
+  - apiGroups: [""]
+    resources: [nodes/status]
+    verbs: [patch]
   - apiGroups: [discovery.k8s.io]
     resources: [endpointslices]
     verbs: [list, watch]
@@ -22,12 +26,12 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
-  name: skep:service-proxy
+  name: skep:network
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
-  name: skep:service-proxy
+  name: skep:network
 subjects:
   - kind: ServiceAccount
-    name: skep-service-proxy
+    name: skep-network
     namespace: {{ .Release.Namespace }}

@@ -1,14 +1,24 @@
+{{- $former := dig "metadata" "labels" "network.skep.io/mode" .Values.mode (lookup "apps/v1" "DaemonSet" .Release.Namespace "skep-network") }}
+{{- if ne (eq $former "network") (eq .Values.mode "network") }}
+{{- fail (printf "the mode cannot change from %s to %s: keep it with --set mode=%s, or uninstall the chart first" $former .Values.mode $former) }}
+{{- end }}
+{{- if lookup "apps/v1" "DaemonSet" .Release.Namespace "skep-service-proxy" }}
+{{- if not (and .Release.IsUpgrade (eq .Values.mode "service-proxy") (eq .Values.takeover "always")) }}
+{{- fail "the chart skep-service-proxy is installed: upgrade its release, with --set mode=service-proxy,takeover=always" }}
+{{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: skep-service-proxy
+  name: skep-network
   namespace: {{ .Release.Namespace }}
   labels:
-    app.kubernetes.io/name: skep-service-proxy
+    app.kubernetes.io/name: skep-network
+    network.skep.io/mode: {{ .Values.mode }}
 spec:
   selector:
     matchLabels:
-      app.kubernetes.io/name: skep-service-proxy
+      app.kubernetes.io/name: skep-network
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
@@ -16,36 +26,41 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: skep-service-proxy
+        app.kubernetes.io/name: skep-network
     spec:
       hostNetwork: true
       hostPID: true  # to reconnect UDP sockets whose backend was removed
-      dnsPolicy: ClusterFirstWithHostNet
+      dnsPolicy: Default  # the API server's name must resolve before Services work
       priorityClassName: system-node-critical
-      serviceAccountName: skep-service-proxy
+      serviceAccountName: skep-network
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
       tolerations: {{ toJson .Values.tolerations }}
       terminationGracePeriodSeconds: 10
       containers:
-        - name: service-proxy
-          image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+        - name: skep
+          image: {{ include "skep.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          command: [skep, node, --only, service-proxy]
+          command: [skep, node, --only, {{ .Values.mode }}]
           args:
             - --name=$(NODE_NAME)
             - --node-ip=$(NODE_IPS)
-            - --server=$(SERVER)
+            - --server={{ include "skep.server" . }}
             - --cgroup-root=/host/cgroup
             - --netns-dir=/host/netns
-            - --state-dir=/var/lib/skep/service-proxy
+            - --state-dir=/var/lib/skep/skep-network
+            - --probe-address=127.0.0.1:{{ .Values.probePort }}
             - --keep
+            {{- if ne .Values.mode "network" }}
+            - --takeover={{ .Values.takeover }}
+            - --drain-timeout={{ .Values.drainTimeout }}
+            {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}
           env:
-            - name: SERVER
-              value: {{ required "set server to the API server's address, e.g. --set server=https://192.0.2.10:6443" .Values.server | quote }}
+            - name: SKEP_SOCKET
+              value: /var/lib/skep/skep-network/run/skep.sock
             - name: NODE_NAME
               valueFrom:
                 fieldRef:
@@ -60,21 +75,21 @@ spec:
           startupProbe:
             httpGet:
               path: /livez
-              port: 10256
+              port: {{ .Values.probePort }}
               host: 127.0.0.1
             periodSeconds: 2
             failureThreshold: 60
           livenessProbe:
             httpGet:
               path: /livez
-              port: 10256
+              port: {{ .Values.probePort }}
               host: 127.0.0.1
             periodSeconds: 10
             failureThreshold: 6
           readinessProbe:
             httpGet:
-              path: /healthz
-              port: 10256
+              path: /readyz
+              port: {{ .Values.probePort }}
               host: 127.0.0.1
             periodSeconds: 5
           volumeMounts:
