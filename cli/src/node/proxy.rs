@@ -25,6 +25,9 @@ pub(super) struct ServiceProxy {
     /// The address for /healthz and /livez.
     #[arg(long, requires = "only", default_value = "[::]:10256", value_name = "ADDRESS:PORT")]
     healthz_bind_address: SocketAddr,
+    /// The address for the kubelet's probes, /livez and /readyz.
+    #[arg(long, requires = "only", value_name = "ADDRESS:PORT")]
+    pub(super) probe_address: Option<SocketAddr>,
 }
 
 /// Serves Services until SIGINT or SIGTERM.
@@ -45,7 +48,8 @@ pub(super) async fn run(args: &super::Args) -> Result<()> {
         snat_ports: args.node.snat_port_range.clone(),
         cgroup: args.proxy.cgroup_root.clone(),
         netns_dir: args.proxy.netns_dir.clone(),
-        healthz: Some(args.proxy.healthz_bind_address),
+        healthz: args.proxy.healthz_bind_address,
+        probes: args.proxy.probe_address,
         teardown: !keep,
     };
     let client = skep_kubeconfig::client(config(args)?).context("create an API client")?;

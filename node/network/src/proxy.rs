@@ -73,8 +73,10 @@ pub struct ProxyOptions {
     pub cgroup: Option<PathBuf>,
     /// The directory in which the container runtime keeps the pods' network namespaces.
     pub netns_dir: PathBuf,
-    /// The address for health checks. `None` means no health checks.
-    pub healthz: Option<SocketAddr>,
+    /// The address for load balancers' health checks, which is used whenever it is free.
+    pub healthz: SocketAddr,
+    /// The address for the kubelet's probes.
+    pub probes: Option<SocketAddr>,
     /// Whether translation stops with the daemon. Otherwise the next daemon adopts it.
     pub teardown: bool,
 }
@@ -85,13 +87,7 @@ impl ProxyOptions {
     /// # Errors
     /// The first invalid option, by name.
     pub fn validate(&self) -> Result<()> {
-        let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.');
-        let edges = self.name.starts_with(['-', '.']) || self.name.ends_with(['-', '.']);
-        ensure!(
-            !self.name.is_empty() && self.name.len() <= NAME_LEN_MAX && !edges && self.name.bytes().all(fits),
-            "name: {:?} is not a DNS subdomain: up to {NAME_LEN_MAX} of a-z, 0-9, '-' and '.', with a letter or digit first and last",
-            self.name
-        );
+        validate_node_name(&self.name)?;
         ensure!(self.state_dir.is_absolute(), "state_dir: {:?} is not an absolute path", self.state_dir);
         ensure!(!self.node_ips.is_empty(), "node_ips: at least one address is required");
         for v4 in [true, false] {
@@ -101,9 +97,9 @@ impl ProxyOptions {
         links::validate(&self.links)
     }
 
-    /// The proxy's directory in bpffs. Names there cannot contain dots.
+    /// The proxy's directory in bpffs.
     fn pin_dir(&self) -> PathBuf {
-        skep_bpf::pin_dir(&self.name.replace('.', "_"))
+        skep_bpf::pin_dir(&self.name)
     }
 
     fn open(&self) -> Result<Datapath> {
@@ -124,6 +120,20 @@ impl ProxyOptions {
     }
 }
 
+/// Checks that a name is safe as a part of a path.
+///
+/// # Errors
+/// The name is not a DNS subdomain.
+pub fn validate_node_name(name: &str) -> Result<()> {
+    let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.');
+    let edges = name.starts_with(['-', '.']) || name.ends_with(['-', '.']);
+    ensure!(
+        !name.is_empty() && name.len() <= NAME_LEN_MAX && !edges && name.bytes().all(fits),
+        "name: {name:?} is not a DNS subdomain: up to {NAME_LEN_MAX} of a-z, 0-9, '-' and '.', with a letter or digit first and last"
+    );
+    Ok(())
+}
+
 /// Serves Services until `stop`. The options must have passed [`ProxyOptions::validate`].
 ///
 /// # Errors
@@ -138,7 +148,7 @@ pub async fn run_service_proxy(options: ProxyOptions, client: Client, stop: Canc
     served.and(ended)
 }
 
-/// Runs all parts until `stop`, or until health checks cannot be served. All have ended when this
+/// Runs all parts until `stop`, or until probes cannot be served. All have ended when this
 /// returns.
 async fn serve(
     options: &ProxyOptions,
@@ -172,29 +182,17 @@ async fn serve(
     tasks.spawn("links", move |stop| Arc::clone(&links).run(stop));
     tracing::info!(node = options.name, "serving Services");
     let health = Arc::<ProxyHealth>::default();
-    tokio::spawn(
-        stop.clone().run_until_cancelled_owned(proxy_health::serve_locally(Arc::clone(&health), stop.clone())),
-    );
+    let (healthz, shared) = (options.healthz, Arc::clone(&health));
+    tasks.spawn("health", move |stop| {
+        stop.run_until_cancelled_owned(proxy_health::serve_in_turn(healthz, Arc::clone(&shared)))
+    });
     // Without a watch of all Nodes, the proxies cannot agree on who writes Events.
     let quarantine = Quarantine::new(&Reporter::new().0);
     let writer = ServiceLoop { tables, timing, health: Arc::clone(&health), balancers: Default::default(), quarantine };
     let (name, api) = (options.name.clone(), client.clone());
     tasks.spawn("services", move |stop| follow(name.clone(), api.clone(), writer.clone(), stop));
-    let answering = async {
-        let _all = stop.clone().drop_guard();
-        let answers = async {
-            match options.healthz {
-                Some(address) => proxy_health::serve(address, Arc::clone(&health), stop.clone()).await,
-                None => std::future::pending().await,
-            }
-        };
-        tokio::select! {
-            answered = answers => answered,
-            // Open connections need no answer any more.
-            () = stop.cancelled() => Ok(()),
-        }
-    };
-    let answered = answering.await;
+    let answered = proxy_health::serve_probes(options.probes, health, stop.clone()).await;
+    stop.cancel();
     tasks.stop().await;
     socket.close().await;
     answered
@@ -251,7 +249,8 @@ mod tests {
             snat_ports: None,
             cgroup: None,
             netns_dir: PathBuf::from("/run/netns"),
-            healthz: None,
+            healthz: ([127, 0, 0, 1], 0).into(),
+            probes: None,
             teardown: false,
         };
         good().validate().unwrap();

@@ -5,6 +5,7 @@ use std::future::ready;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use axum::Router;
@@ -20,6 +21,7 @@ use kube::runtime::watcher::Event;
 use skep_informer::Events;
 use skep_telemetry::{CONTENT_TYPE, Component};
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// kube-proxy's addresses: for load balancer health checks, and for `/proxyMode` on the node.
@@ -27,6 +29,9 @@ const ADDRESSES: [SocketAddr; 2] = [SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECI
 
 /// kube-proxy's metrics address.
 const LOCAL: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 10249);
+
+/// How often a port that is in use is tried again.
+const BIND_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The taint with which the cluster autoscaler marks nodes that it will remove.
 const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
@@ -41,7 +46,11 @@ pub(crate) fn is_eligible(node: &Node) -> bool {
 #[derive(Default)]
 pub(crate) struct ProxyHealth {
     /// Whether the first full write has succeeded.
-    written: AtomicBool,
+    written: watch::Sender<bool>,
+    /// Whether the health ports are left to kube-proxy.
+    yields_ports: watch::Sender<bool>,
+    /// Whether this process listens at kube-proxy's address for `/healthz`.
+    has_port: AtomicBool,
     /// Whether the last write failed.
     failed: AtomicBool,
     /// Whether the node is about to be removed.
@@ -52,9 +61,57 @@ pub(crate) struct ProxyHealth {
 impl ProxyHealth {
     /// A write succeeded: the kernel's tables are up to date.
     pub(crate) fn synced(&self) {
-        self.written.store(true, Ordering::Relaxed);
+        self.written.send_if_modified(|written| !std::mem::replace(written, true));
         self.failed.store(false, Ordering::Relaxed);
         *self.updated.lock().unwrap_or_else(PoisonError::into_inner) = Some(Timestamp::now());
+    }
+
+    /// Waits until the tables have been written once.
+    pub(crate) async fn first_sync(&self) {
+        let _ = self.written.subscribe().wait_for(|written| *written).await;
+    }
+
+    /// Closes all ports that kube-proxy uses too, or opens them as soon as they are free.
+    pub(crate) fn yield_ports(&self, yields: bool) {
+        self.yields_ports.send_if_modified(|held| std::mem::replace(held, yields) != yields);
+    }
+
+    pub(crate) fn yields_ports(&self) -> bool {
+        *self.yields_ports.borrow()
+    }
+
+    pub(crate) fn has_port(&self) -> bool {
+        self.has_port.load(Ordering::Relaxed)
+    }
+
+    /// Serves a port whenever it is free and not yielded. `open` is a listener to begin with. Never
+    /// returns.
+    pub(crate) async fn hold_port(
+        &self,
+        address: SocketAddr,
+        mut open: Option<TcpListener>,
+        router: Router,
+        is_held: &AtomicBool,
+    ) {
+        let mut yields = self.yields_ports.subscribe();
+        loop {
+            let _ = yields.wait_for(|yields| !yields).await;
+            let listener = match open.take() {
+                Some(listener) => Ok(listener),
+                None => listen(address).await,
+            };
+            if let Ok(listener) = listener {
+                let connections = CancellationToken::new();
+                let _close = connections.clone().drop_guard();
+                is_held.store(true, Ordering::Relaxed);
+                tokio::select! {
+                    () = skep_https::serve_health(listener, connections, TowerToHyperService::new(router.clone())) => {}
+                    _ = async { yields.wait_for(|yields| *yields).await.is_ok() } => {}
+                }
+                is_held.store(false, Ordering::Relaxed);
+            }
+            tokio::time::sleep(BIND_INTERVAL).await;
+        }
     }
 
     /// A write failed.
@@ -87,9 +144,40 @@ pub(crate) async fn run(name: String, nodes: Events<Node>, state: Arc<ProxyHealt
     }
 }
 
-/// Serves locally, with metrics, until `stop`. An address in use is not an error.
-pub(crate) async fn serve_locally(state: Arc<ProxyHealth>, stop: CancellationToken) {
-    serve_if_free(LOCAL, state, stop).await;
+/// Serves at `healthz` and at kube-proxy's metrics address, whenever kube-proxy does not. Never
+/// returns.
+pub(crate) async fn serve_in_turn(healthz: SocketAddr, state: Arc<ProxyHealth>) {
+    let (router, unused) = (|address| router_at(address, Arc::clone(&state)), AtomicBool::default());
+    let local = state.hold_port(LOCAL, None, router(LOCAL), &unused);
+    tokio::join!(local, state.hold_port(healthz, None, router(healthz), &state.has_port));
+}
+
+/// Answers the kubelet's probes, if there is an address for them, until `stop`.
+///
+/// # Errors
+/// The address cannot be bound.
+pub(crate) async fn serve_probes(
+    address: Option<SocketAddr>,
+    state: Arc<ProxyHealth>,
+    stop: CancellationToken,
+) -> Result<()> {
+    let serving = async {
+        match address {
+            Some(address) => serve(address, state, stop.clone()).await,
+            None => std::future::pending().await,
+        }
+    };
+    stop.run_until_cancelled(serving).await.unwrap_or(Ok(()))
+}
+
+/// Tells the kubelet's probes that all is well, until `stop`.
+///
+/// # Errors
+/// The address cannot be bound.
+pub async fn report_ready(address: Option<SocketAddr>, stop: CancellationToken) -> Result<()> {
+    let state = Arc::<ProxyHealth>::default();
+    state.synced();
+    serve_probes(address, state, stop).await
 }
 
 async fn serve_if_free(address: SocketAddr, state: Arc<ProxyHealth>, stop: CancellationToken) {
@@ -104,13 +192,13 @@ async fn serve_if_free(address: SocketAddr, state: Arc<ProxyHealth>, stop: Cance
 /// The address cannot be bound.
 pub(crate) async fn serve(address: SocketAddr, state: Arc<ProxyHealth>, stop: CancellationToken) -> Result<()> {
     let listener = listen(address).await.with_context(|| format!("listen on {address} for health checks"))?;
-    let mut router = router(state);
-    // As in kube-proxy, metrics are served only locally.
-    if address.ip().is_loopback() {
-        router = router.route("/metrics", get(metrics));
-    }
-    skep_https::serve_health(listener, stop, TowerToHyperService::new(router)).await;
+    skep_https::serve_health(listener, stop, TowerToHyperService::new(router_at(address, state))).await;
     Ok(())
+}
+
+/// As in kube-proxy, metrics are served only locally.
+fn router_at(address: SocketAddr, state: Arc<ProxyHealth>) -> Router {
+    if address.ip().is_loopback() { router(state).route("/metrics", get(metrics)) } else { router(state) }
 }
 
 /// `[::]` becomes `0.0.0.0` if the kernel has no IPv6.
@@ -130,6 +218,7 @@ fn router(state: Arc<ProxyHealth>) -> Router {
     Router::new()
         .route("/healthz", get(healthz))
         .route("/livez", get(livez))
+        .route("/readyz", get(readyz))
         .route("/proxyMode", mode)
         .with_state(state)
 }
@@ -143,8 +232,13 @@ async fn metrics() -> Response {
 }
 
 async fn healthz(State(state): State<Arc<ProxyHealth>>) -> Response {
-    let wanted = !state.leaving.load(Ordering::Relaxed) && state.written.load(Ordering::Relaxed);
+    let wanted = !state.leaving.load(Ordering::Relaxed) && *state.written.borrow();
     answer(&state, wanted)
+}
+
+async fn readyz(State(state): State<Arc<ProxyHealth>>) -> Response {
+    let is_written = *state.written.borrow();
+    answer(&state, is_written)
 }
 
 async fn livez(State(state): State<Arc<ProxyHealth>>) -> Response {

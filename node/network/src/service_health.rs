@@ -6,25 +6,24 @@
 use std::collections::HashMap;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use axum::Router;
 use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use hyper_util::service::TowerToHyperService;
 use skep_netmodel::{HealthCheck, ObjectName};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::proxy_health::ProxyHealth;
+
 const WEIGHT: HeaderName = HeaderName::from_static("x-load-balancing-endpoint-weight");
 const BACKLOG: u32 = 128;
-const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The open ports, by Service.
-#[derive(Default)]
 pub(crate) struct HealthPorts {
     served: HashMap<ObjectName, Served>,
+    health: Arc<ProxyHealth>,
 }
 
 struct Served {
@@ -34,6 +33,10 @@ struct Served {
 }
 
 impl HealthPorts {
+    pub(crate) fn new(health: Arc<ProxyHealth>) -> Self {
+        Self { served: HashMap::new(), health }
+    }
+
     /// Updates a Service's answer, or closes its port if `None`. If a port cannot be opened, this
     /// is logged, and load balancers send the node no connections until a retry succeeds.
     pub(crate) fn set(&mut self, service: &ObjectName, check: Option<HealthCheck>) {
@@ -46,22 +49,17 @@ impl HealthPorts {
             return;
         }
         self.served.remove(service);
-        let first = listen(check.port).inspect_err(|error| {
+        let first = (!self.health.yields_ports()).then(|| listen(check.port));
+        if let Some(Err(error)) = &first {
             tracing::error!(%service, port = check.port, %error, "failed to open the health check node port; retrying");
-        });
-        let local = Arc::new(AtomicUsize::new(check.local));
-        let stop = CancellationToken::new();
-        let (name, count, stopped) = (service.clone(), Arc::clone(&local), stop.clone());
-        tokio::spawn(async move {
-            let mut opened = first;
-            // The port's former Service may not have closed it yet.
-            while opened.is_err() && stopped.run_until_cancelled(tokio::time::sleep(RETRY_AFTER)).await.is_some() {
-                opened = listen(check.port);
-            }
-            if let Ok(listener) = opened {
-                serve(listener, name, count, stopped).await;
-            }
-        });
+        }
+        let (local, stop) = (Arc::new(AtomicUsize::new(check.local)), CancellationToken::new());
+        let (router, health) = (router(service.clone(), Arc::clone(&local)), Arc::clone(&self.health));
+        // The port's former Service, or kube-proxy, may not have closed it yet.
+        tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
+            let address = SocketAddr::from((Ipv6Addr::UNSPECIFIED, check.port));
+            health.hold_port(address, first.and_then(Result::ok), router, &AtomicBool::default()).await;
+        }));
         self.served.insert(service.clone(), Served { port: check.port, local, _stop: stop.drop_guard() });
     }
 }
@@ -75,12 +73,12 @@ fn listen(port: u16) -> std::io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-async fn serve(listener: TcpListener, service: ObjectName, local: Arc<AtomicUsize>, stop: CancellationToken) {
+fn router(service: ObjectName, local: Arc<AtomicUsize>) -> Router {
     let answer = move || {
         let (service, local) = (service.clone(), Arc::clone(&local));
         async move { answer(&service, local.load(Ordering::Relaxed)) }
     };
-    skep_https::serve_health(listener, stop, TowerToHyperService::new(Router::new().fallback(answer))).await;
+    Router::new().fallback(answer)
 }
 
 /// The answer to every request. It has kube-proxy's format, which load balancers know.
@@ -118,7 +116,7 @@ mod tests {
     async fn a_load_balancer_reads_how_many_backends_there_are() {
         let service = ObjectName::new("shop", "web");
         let port = listen(0).unwrap().local_addr().unwrap().port();
-        let mut ports = HealthPorts::default();
+        let mut ports = HealthPorts::new(Arc::default());
         for (local, status) in [(2, "200 OK"), (0, "503 Service Unavailable")] {
             ports.set(&service, Some(HealthCheck { port, local }));
             let answer = ask(port).await.unwrap();

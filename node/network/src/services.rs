@@ -100,7 +100,7 @@ impl ServiceLoop {
     pub(crate) async fn run(self, mut inputs: Inputs<Input>, identity: NodeIdentity, stop: CancellationToken) {
         let Self { tables, timing, health, balancers, quarantine } = self;
         let (mut tracker, mut balancers) = (ServiceTracker::new(identity), LoadBalancers::new(balancers));
-        let (mut ports, mut due) = (HealthPorts::default(), None);
+        let (mut ports, mut due) = (HealthPorts::new(Arc::clone(&health)), None);
         while let Some(batch) = inputs.next_until(due.take(), &stop).await {
             let arrived = Instant::now();
             tracker.handle_all(batch, |input| match input {

@@ -52,7 +52,7 @@ pub use skep_kubelet::{
     ResourceOptions, SecurityOptions, Signal, Threshold, ThresholdError,
 };
 pub use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation, wireguard_ports};
-pub use skep_network::{ProxyOptions, StubDomain, dns_server_main, is_dns_server, stop_dns_server};
+pub use skep_network::{ProxyOptions, StubDomain, dns_server_main, is_dns_server, report_ready, stop_dns_server};
 
 /// Checks whether this host can run a node. Changes nothing.
 ///
@@ -265,7 +265,7 @@ fn kubelet_options(options: &Options, cri_socket: PathBuf) -> skep_kubelet::Opti
 /// # Errors
 /// The node is running, or something cannot be removed.
 pub fn clean(state_dir: &Path, name: &str) -> Result<()> {
-    options::validate_name(name)?;
+    skep_network::validate_node_name(name)?;
     let _lock = if state_dir.exists() { Some(Lock::acquire(state_dir)?) } else { None };
     // Stop the slice first: containerd's files can only be removed once nothing runs.
     let cgroups = skep_cri::Cgroups::detect()?;

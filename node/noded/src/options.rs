@@ -34,7 +34,7 @@ pub struct OutsideRuntime {
 /// The options of a node. They do not change while it runs.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The name of the Node object, a DNS label. Also used in `/skep-NAME` (cgroups) and
+    /// The name of the Node object, a DNS subdomain. Also used in `/skep-NAME` (cgroups) and
     /// `skep/NAME` (bpffs).
     pub name: String,
     /// The directory for `containerd/`, `run/`, `cni/`, `pods/` and `logs/`.
@@ -209,7 +209,8 @@ impl Options {
     /// # Errors
     /// The first invalid option, by name.
     pub fn validate(&self) -> Result<()> {
-        validate_name(&self.name)?;
+        skep_network::validate_node_name(&self.name)?;
+        ensure!(self.name.len() <= NAME_LEN_MAX, "name: longer than {NAME_LEN_MAX} characters");
         ensure!(self.state_dir.is_absolute(), "state_dir: {:?} is not an absolute path", self.state_dir);
         ensure!(!self.node_ips.is_empty(), "node_ips: at least one address is required");
         for ip in &self.node_ips {
@@ -306,18 +307,6 @@ impl Options {
     }
 }
 
-/// # Errors
-/// The name is not a DNS label, so it could not be part of a path.
-pub(crate) fn validate_name(name: &str) -> Result<()> {
-    let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    let edges = !name.starts_with('-') && !name.ends_with('-');
-    ensure!(
-        !name.is_empty() && name.len() <= NAME_LEN_MAX && edges && name.bytes().all(fits),
-        "name: {name:?} is not a DNS label: up to 63 of a-z, 0-9 and '-', with '-' neither first nor last"
-    );
-    Ok(())
-}
-
 fn overlap(a: &IpNet, b: &IpNet) -> bool {
     a.contains(&b.network()) || b.contains(&a.network())
 }
@@ -331,6 +320,7 @@ mod tests {
         let ip = |text: &str| text.parse().unwrap();
         let good = || Options { node_ips: vec![ip("192.0.2.1")], ..Options::default() };
         good().validate().unwrap();
+        Options { name: "ip-192-0-2-1.example".to_owned(), ..good() }.validate().unwrap();
         let pods = |text: &str| vec![text.parse().unwrap()];
         for (bad, field) in [
             (Options { name: "../x".to_owned(), ..good() }, "name"),

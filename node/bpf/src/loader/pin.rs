@@ -21,9 +21,9 @@ const BPFFS: &str = "/sys/fs/bpf";
 /// Parent directory of all nodes' pins.
 const COMMON: &str = "skep";
 
-/// The pin directory of a node.
+/// The pin directory of a node. Names in bpffs cannot contain dots.
 pub fn pin_dir(node: &str) -> PathBuf {
-    Path::new(BPFFS).join(COMMON).join(node)
+    Path::new(BPFFS).join(COMMON).join(node.replace('.', "_"))
 }
 
 /// Subdirectories: current maps, and maps of another layout that programs still use.

@@ -1,0 +1,206 @@
+//! Takes a node's Services from kube-proxy, and gives them back (ADR 348). One proxy stops only
+//! after the other one works. The phase is in the kernel, so a new daemon continues from it.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use kube::Client;
+use skep_bpf::{Datapath, Phase};
+use skep_informer::EventType;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::node::{self, NodeState};
+use super::status::{ProxyState, Status};
+use super::takeover::Takeover;
+use crate::proxy_health::{self, ProxyHealth};
+
+/// The interval of checks during a transition.
+const INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// How long a proxy that failed to start waits before it tries again.
+const STAND_BY: Duration = Duration::from_secs(30);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
+const HEALTH_BYTES_MAX: u64 = 8_192;
+
+/// When a service proxy serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Serve {
+    /// It only observes.
+    Never,
+    /// While its Node has [`SWITCH_LABEL`](super::SWITCH_LABEL).
+    ByLabel,
+    /// As soon as its tables are complete.
+    Always,
+}
+
+/// How a service proxy takes turns with kube-proxy.
+#[derive(Clone, Copy, Debug)]
+pub struct Handover {
+    /// When Skep serves.
+    pub serve: Serve,
+    /// How long open connections may delay the return to kube-proxy.
+    pub drain_timeout: Duration,
+    /// The address of kube-proxy's `/healthz`.
+    pub healthz: SocketAddr,
+}
+
+/// The loop that changes the datapath's phase.
+#[derive(Clone)]
+pub(super) struct Lifecycle {
+    pub(super) handover: Handover,
+    pub(super) datapath: Arc<Datapath>,
+    /// `None` if the proxy neither serves nor ever will.
+    pub(super) takeover: Option<Arc<Takeover>>,
+    pub(super) health: Arc<ProxyHealth>,
+    pub(super) status: Arc<Status>,
+    pub(super) node: watch::Receiver<Option<NodeState>>,
+    /// Returns why the node should not take over. Blocks.
+    pub(super) unfit: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
+}
+
+impl Handover {
+    fn is_wanted(&self, node: &NodeState) -> bool {
+        self.serve == Serve::Always || (self.serve == Serve::ByLabel && node.is_switched)
+    }
+}
+
+impl Lifecycle {
+    pub(super) async fn run(mut self) {
+        self.health.first_sync().await;
+        let mut draining_since = None;
+        loop {
+            let node = self.node.borrow_and_update().clone().unwrap_or_default();
+            // Read once: Serving is final, so it must imply that the step saw the port too.
+            let (is_wanted, has_port) = (self.handover.is_wanted(&node), self.health.has_port());
+            draining_since =
+                (self.datapath.phase() == Phase::Draining).then(|| draining_since.unwrap_or_else(Instant::now));
+            let error = self.step(is_wanted, has_port, draining_since).await.err();
+            let state = match self.datapath.phase() {
+                Phase::Observing if error.is_some() => ProxyState::Unfit,
+                Phase::Observing => ProxyState::Observing,
+                Phase::Serving if !is_wanted => ProxyState::HandingBack,
+                Phase::Serving if has_port => ProxyState::Serving,
+                Phase::Serving => ProxyState::TakingOver,
+                Phase::Draining => ProxyState::Draining,
+            };
+            self.health.yield_ports(!matches!(state, ProxyState::TakingOver | ProxyState::Serving));
+            let has_failed = !self.status.report(&node, state, error.as_ref()).await || error.is_some();
+            let is_final = !has_failed && matches!(state, ProxyState::Observing | ProxyState::Serving);
+            tokio::select! {
+                () = sleep(if has_failed { RETRY_AFTER } else { INTERVAL }), if !is_final => {}
+                changed = self.node.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    /// Moves at most one phase toward the wanted one.
+    async fn step(&self, is_wanted: bool, has_port: bool, draining_since: Option<Instant>) -> Result<()> {
+        let phase = self.datapath.phase();
+        if phase == Phase::Observing {
+            let unfit = Arc::clone(&self.unfit);
+            let reasons = tokio::task::spawn_blocking(move || unfit()).await?;
+            ensure!(reasons.is_empty(), "{}", reasons.join("; "));
+        }
+        let Some(takeover) = &self.takeover else { return Ok(()) };
+        match (phase, is_wanted) {
+            (Phase::Observing | Phase::Draining, true) => takeover.serve().await?,
+            (Phase::Serving, true) if has_port => {
+                takeover.disable_kube_proxy_rules().await.context("failed to disable kube-proxy's rules")?;
+            }
+            (Phase::Serving, false)
+                if !has_port
+                    && kube_proxy_has_synced(self.handover.healthz).await
+                    && takeover.has_kube_proxy_rules().await? =>
+            {
+                takeover.drain().await?;
+            }
+            (Phase::Draining, false) => {
+                let (open, limit) = (takeover.open_connections().await?, self.handover.drain_timeout);
+                if open > 0 && draining_since.is_none_or(|since| since.elapsed() < limit) {
+                    return Ok(());
+                }
+                takeover.detach().await?;
+                if open > 0 {
+                    let message =
+                        format!("Skep stopped translating {open} connections that were still open after {limit:?}");
+                    self.status.event(EventType::Warning, "DrainTimeout", message);
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// Stands in for a service proxy that cannot start, until it is time to try again. It reports the
+/// error, which brings kube-proxy back. Programs of an earlier daemon have tables that grow stale,
+/// so they are detached once the start has been `failing` for the drain timeout.
+///
+/// # Errors
+/// The address for probes is in use.
+pub async fn stand_by(
+    (name, client): (&str, &Client),
+    handover: Handover,
+    probes: Option<SocketAddr>,
+    (error, failing): (&anyhow::Error, Duration),
+) -> Result<()> {
+    let (stop, health) = (CancellationToken::new(), Arc::<ProxyHealth>::default());
+    let (_guard, status) = (stop.clone().drop_guard(), Status::new(client, name, &stop));
+    let (watching, mut seen) = node::watch(client, name, stop.clone());
+    let reporting = async {
+        let node = seen.wait_for(Option::is_some).await.ok().and_then(|node| node.clone()).unwrap_or_default();
+        status.report(&node, ProxyState::Unfit, Some(error)).await;
+        // A rollout goes on past a node that only observes, and stops at one that should serve.
+        if !handover.is_wanted(&node) {
+            health.synced();
+        }
+        if failing >= handover.drain_timeout
+            && kube_proxy_has_synced(handover.healthz).await
+            && let Err(error) = skep_bpf::detach_all(&skep_bpf::pin_dir(name))
+        {
+            tracing::warn!(error = &error as &dyn std::error::Error, "failed to detach an earlier daemon's programs");
+        }
+    };
+    let probing = proxy_health::serve_probes(probes, Arc::clone(&health), stop.clone());
+    let (probed, _) =
+        tokio::join!(timeout(STAND_BY, probing), timeout(STAND_BY, futures::future::join(watching, reporting)));
+    probed.unwrap_or(Ok(()))
+}
+
+async fn kube_proxy_has_synced(mut address: SocketAddr) -> bool {
+    if address.ip().is_unspecified() {
+        address.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+    let ask = async {
+        let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());
+        stream.write_all(b"GET /livez HTTP/1.0\r\n\r\n").await?;
+        stream.take(HEALTH_BYTES_MAX).read_to_string(&mut response).await?;
+        std::io::Result::Ok(response)
+    };
+    matches!(timeout(HEALTH_TIMEOUT, ask).await, Ok(Ok(response)) if says_synced(&response))
+}
+
+/// Before its first sync, kube-proxy is healthy too, but reports Go's zero time.
+fn says_synced(response: &str) -> bool {
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();
+    let body: serde_json::Value = serde_json::from_str(body).unwrap_or_default();
+    head.split(' ').nth(1) == Some("200") && body["lastUpdated"].as_str().is_some_and(|time| time > "0002")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_healthy_kube_proxy_may_have_no_rules_yet() {
+        let says =
+            |(code, time)| super::says_synced(&format!("HTTP/1.0 {code} -\r\n\r\n{{\"lastUpdated\":\"{time}\"}}"));
+        let answers =
+            [(200, "2026-01-01T00:00:00Z"), (200, "0001-01-01T00:00:00Z"), (200, ""), (503, "2026-01-01T00:00:00Z")];
+        assert_eq!(answers.map(says), [true, false, false, false]);
+    }
+}

@@ -1,0 +1,109 @@
+//! The state of a service proxy, as a condition, a label and Events of its Node.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use k8s_openapi::api::core::v1::{Node, ObjectReference};
+use kube::api::{Patch, PatchParams};
+use kube::{Api, Client};
+use serde_json::json;
+use skep_informer::{EventType, Recorder};
+use tokio_util::sync::CancellationToken;
+
+use super::node::NodeState;
+
+/// The label with which an administrator gives a node's Services to Skep, and its value.
+pub const SWITCH_LABEL: (&str, &str) = ("network.skep.io/service-proxy", "skep");
+/// The label of a node that needs no kube-proxy. The daemon sets it to `true`.
+pub const SERVING_LABEL: &str = "network.skep.io/serving";
+/// The type of the Node's condition. Its reason is a [`ProxyState`].
+pub const PROXY_CONDITION: &str = "SkepNetwork";
+
+const PATCH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Who serves a node's Services.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProxyState {
+    /// Skep changes no traffic.
+    Observing,
+    /// Skep serves, and kube-proxy still runs.
+    TakingOver,
+    /// Only Skep serves.
+    Serving,
+    /// Skep serves until kube-proxy has written its rules.
+    HandingBack,
+    /// kube-proxy gets new connections, and Skep keeps its open ones.
+    Draining,
+    /// Skep cannot serve.
+    Unfit,
+}
+
+/// Writes to the proxy's own Node.
+pub(super) struct Status {
+    nodes: Api<Node>,
+    name: String,
+    recorder: Recorder,
+}
+
+impl ProxyState {
+    /// The reason in the condition and in Events.
+    pub fn reason(self) -> &'static str {
+        self.condition().1
+    }
+
+    /// The condition's status, reason and message.
+    fn condition(self) -> (&'static str, &'static str, &'static str) {
+        match self {
+            Self::Observing => ("False", "Observing", "Skep changes no traffic"),
+            Self::TakingOver => ("Unknown", "TakingOver", "Skep serves Services; waiting for kube-proxy to exit"),
+            Self::Serving => ("True", "Serving", "Skep serves Services"),
+            Self::HandingBack => ("Unknown", "HandingBack", "Skep serves Services until kube-proxy has synced"),
+            Self::Draining => {
+                ("Unknown", "Draining", "kube-proxy serves Services; waiting for Skep's open connections")
+            }
+            Self::Unfit => ("False", "Unfit", "Skep cannot serve this node, and leaves it to kube-proxy"),
+        }
+    }
+}
+
+impl Status {
+    pub(super) fn new(client: &Client, name: &str, stop: &CancellationToken) -> Self {
+        let recorder = Recorder::spawn(client.clone(), "skep-service-proxy", stop.clone());
+        Self { nodes: Api::all(client.clone()), name: name.to_owned(), recorder }
+    }
+
+    /// Writes the state, unless the Node shows it. Returns whether it is shown now.
+    pub(super) async fn report(&self, seen: &NodeState, state: ProxyState, error: Option<&anyhow::Error>) -> bool {
+        let (status, reason, text) = state.condition();
+        let message = error.map_or_else(|| text.to_owned(), |error| format!("{text}: {error:#}"));
+        let is_serving = matches!(state, ProxyState::TakingOver | ProxyState::Serving);
+        if seen.message.as_ref() == Some(&message) && seen.is_serving == is_serving {
+            return true;
+        }
+        let now = jiff::Timestamp::now().strftime("%FT%TZ").to_string();
+        let condition = json!({"type": PROXY_CONDITION, "status": status, "reason": reason, "message": message,
+            "lastHeartbeatTime": now, "lastTransitionTime": now});
+        let labels = json!({SERVING_LABEL: is_serving.then_some("true")});
+        if let Err(error) =
+            self.patch(json!({"metadata": {"labels": labels}, "status": {"conditions": [condition]}})).await
+        {
+            tracing::warn!(error = format!("{error:#}"), reason, "failed to update the Node's condition; retrying");
+            return false;
+        }
+        self.event(if error.is_some() { EventType::Warning } else { EventType::Normal }, reason, message);
+        true
+    }
+
+    pub(super) fn event(&self, kind: EventType, reason: &'static str, message: String) {
+        tracing::info!(reason, "{message}");
+        let name = Some(self.name.clone());
+        let node = ObjectReference { kind: Some("Node".to_owned()), uid: name.clone(), name, ..Default::default() };
+        self.recorder.event(kind, node, reason, message);
+    }
+
+    async fn patch(&self, patch: serde_json::Value) -> Result<Node> {
+        let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
+        let patched = tokio::time::timeout(PATCH_TIMEOUT, self.nodes.patch_status(&self.name, &params, &patch));
+        Ok(patched.await.context("timed out")??)
+    }
+}
