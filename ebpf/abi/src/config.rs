@@ -30,6 +30,14 @@ pub const CONFIG_NODE_POLICY: u32 = (EP_INGRESS | EP_EGRESS) << NODE_POLICY_SHIF
 pub const CONFIG_CUSTOM_ROUTING: u32 = 1 << 10;
 /// Flag of [`Config::flags`]: the bytes of new connections are counted.
 pub const CONFIG_METERED: u32 = 1 << 11;
+/// Flag of [`Config::flags`]: no program is attached to sockets or interfaces (ADR 349).
+pub const CONFIG_DETACHED: u32 = 1 << 16;
+/// Flag of [`Config::flags`]: new connections to Services are left to netfilter.
+pub const CONFIG_DRAINING: u32 = 1 << 17;
+/// Flag of [`Config::flags`]: `INHERITED` may have entries.
+pub const CONFIG_INHERITS: u32 = 1 << 18;
+/// Flag of [`Config::flags`]: `INHERITED` may lack entries, so no connection is picked up.
+pub const CONFIG_JOINING: u32 = 1 << 19;
 
 /// Value of `NODE_ADDRS`: one of the node's own addresses.
 pub const NODE_OWN: u32 = 0;

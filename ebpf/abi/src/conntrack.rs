@@ -5,8 +5,10 @@
 
 use crate::{Be16, Ip};
 
-/// [`Tuple::zone`] of connections that NodeNetworkPolicies decide. All others have zone 0.
+/// [`Tuple::zone`] of connections that NodeNetworkPolicies decide.
 pub const ZONE_NODE: u8 = 1;
+/// [`Tuple::zone`] of connections that are translated at the veth of another CNI's pod.
+pub const ZONE_FOREIGN: u8 = 2;
 
 /// Key of `CT_INDEX`: the addresses and ports of a packet. The identifier of an ICMP echo is the
 /// port of the end that sent the request; other missing ports are 0.
@@ -23,7 +25,7 @@ pub struct Tuple {
     pub dst_port: Be16,
     /// IANA protocol number.
     pub proto: u8,
-    /// 0 or [`ZONE_NODE`].
+    /// 0, [`ZONE_NODE`] or [`ZONE_FOREIGN`].
     pub zone: u8,
     /// Zero.
     pub pad: u16,

@@ -2,10 +2,10 @@
 
 use crate::{
     Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockPrefix, Capture, Config,
-    Counter, CtCounts, CtEntry, CtRow, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, KERNEL_REASONS, KernelLayout, Link, MaglevRow,
-    Metric, Name, NameKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Recent, RecentKey,
-    Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, Sealed, ServiceStats, SockOrigin, SourcePrefix, Svc, SvcKey,
-    TrafficBytes, TrafficKey, Tuple, UdpOriginKey, Versioned, WATCHES_MAX,
+    Counter, CtCounts, CtEntry, CtRow, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, KERNEL_REASONS,
+    KernelLayout, Link, MaglevRow, Metric, Name, NameKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow,
+    PrefixKey, Recent, RecentKey, Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, Sealed, ServiceStats,
+    SockOrigin, SourcePrefix, Svc, SvcKey, TrafficBytes, TrafficKey, Tuple, UdpOriginKey, Versioned, WATCHES_MAX,
 };
 
 /// Incremented when a map's layout or meaning changes. The daemon then repopulates its own maps
@@ -70,6 +70,8 @@ pub mod size {
     pub const CONNTRACK: usize = 245_760;
     /// `CT_INDEX`.
     pub const CT_INDEX: usize = 2 * CONNTRACK;
+    /// `INHERITED`.
+    pub const INHERITED: usize = 32_768;
     /// `FRAGMENTS`.
     pub const FRAGMENTS: usize = 8_192;
     /// `SVC_STATS`: services that have clients on this node.
@@ -231,6 +233,9 @@ pub const CT_COUNTS: MapSpec = map::<u32, CtCounts>("CT_COUNTS", MapKind::Array,
 pub const WRITES: MapSpec = map::<u32, u64>("WRITES", MapKind::Array, F_MMAPABLE, 1);
 /// Ports of fragmented datagrams, for their later fragments.
 pub const FRAGMENTS: MapSpec = sealed::<FragmentKey, FragmentPorts>("FRAGMENTS", MapKind::LruHash, 0, size::FRAGMENTS);
+/// Tuples of the flows that kube-proxy translated before Skep took over, with their source address.
+/// For a local UDP socket, there is also a key whose source is [`Ip::of_cookie`].
+pub const INHERITED: MapSpec = map::<Tuple, Ip>("INHERITED", MapKind::Hash, F_NO_PREALLOC, size::INHERITED);
 /// Datapath configuration.
 pub const CONFIG: MapSpec = map::<u32, Config>("CONFIG", MapKind::Array, 0, 1);
 /// Counters.
@@ -272,7 +277,7 @@ pub const NAMES: MapSpec = map::<NameKey, Name>("NAMES", MapKind::Hash, F_NO_PRE
 pub const LOGS: MapSpec = map::<(), ()>("AYA_LOGS", MapKind::RingBuf, 0, 1 << 17);
 
 /// Every map of a node.
-pub const MAPS: [MapSpec; 48] = [
+pub const MAPS: [MapSpec; 49] = [
     SVC,
     BACKENDS,
     MAGLEV,
@@ -308,6 +313,7 @@ pub const MAPS: [MapSpec; 48] = [
     CT_COUNTS,
     WRITES,
     FRAGMENTS,
+    INHERITED,
     SVC_STATS,
     TRAFFIC,
     CT_BYTES,

@@ -2,6 +2,7 @@
 
 mod capture;
 mod cgroup;
+mod foreign;
 mod host;
 mod kfree_skb;
 mod l3;

@@ -2,7 +2,7 @@
 //!
 //! | module | what |
 //! |---|---|
-//! | `hook` | the programs: which stages run at each interface, the socket hooks and the tracepoint |
+//! | `hook` | the programs: the stages of each interface, the socket hooks and the tracepoint |
 //! | `pipeline` | the stages: parse, classify, track, translate, enforce, route, deliver |
 //! | `rare` | fragments, rejections and neighbour discovery |
 //! | `observe` | flow events, the flow history and stats |

@@ -73,6 +73,8 @@ pub static POLICY_STATE: Array<PolicyEpoch, 1> = Array::new();
 #[btf_map]
 pub static FRAGMENTS: LruHashMap<FragmentKey, Sealed<FragmentPorts>, { size::FRAGMENTS }> = LruHashMap::new();
 #[btf_map]
+pub static INHERITED: HashMap<Tuple, Ip, { size::INHERITED }, NO_PREALLOC> = HashMap::new();
+#[btf_map]
 pub static SVC_STATS: PerCpuHashMap<u32, ServiceStats, { size::SVC_STATS }, NO_PREALLOC> = PerCpuHashMap::new();
 #[btf_map]
 pub static TRAFFIC: HashMap<TrafficKey, TrafficBytes, { size::TRAFFIC }, NO_PREALLOC> = HashMap::new();

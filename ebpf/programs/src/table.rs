@@ -4,5 +4,6 @@ pub mod address;
 pub mod backend;
 pub mod conntrack;
 pub mod datagram;
+pub mod inherited;
 pub mod policy;
 pub mod service;

@@ -10,6 +10,7 @@ pub(crate) mod pool;
 pub(crate) mod remote;
 pub(crate) mod route_mtu;
 pub(crate) mod sweep;
+pub(crate) mod takeover;
 pub(crate) mod watch;
 
 use std::collections::{HashMap, HashSet};
@@ -17,15 +18,16 @@ use std::fs::File;
 use std::net::IpAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::PathBuf;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::Flock;
 use skep_abi::{
-    ABI_VERSION, BACKENDS, Backend, CONFIG_CUSTOM_ROUTING, CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_ENCRYPTED,
-    CONFIG_FOREIGN, CONFIG_MASQUERADE, CONFIG_METERED, CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, CONNTRACK, Config,
-    CtRow, EP_EGRESS, EP_INGRESS, Ip, MAGLEV, MaglevRow, NAME_SERVICE, Name, NameKey, OVERLAY_VNI, PROTO_UDP, WRITES,
+    ABI_VERSION, BACKENDS, Backend, CONFIG_CUSTOM_ROUTING, CONFIG_DEBUG, CONFIG_DETACHED, CONFIG_DRAINING,
+    CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_FOREIGN, CONFIG_INHERITS, CONFIG_JOINING, CONFIG_MASQUERADE,
+    CONFIG_METERED, CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, CONNTRACK, Config, CtRow, EP_EGRESS, EP_INGRESS, Ip,
+    MAGLEV, MaglevRow, NAME_SERVICE, Name, NameKey, OVERLAY_VNI, PROTO_UDP, WRITES,
 };
 use skep_netmodel::{Change, RemoteSpec, ServiceSpec};
 use skep_tables::{Difference, Full, Limits, Plan, Tables};
@@ -65,6 +67,8 @@ pub(crate) struct AttachPoints {
     pub(crate) overlay: Option<u32>,
     wireguard: Vec<u32>,
     pub(crate) xdp: Xdp,
+    /// While it is set, nothing is attached.
+    is_detached: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -113,7 +117,7 @@ impl Datapath {
     /// # Errors
     /// The host lacks a feature, which the error names, or another daemon serves the node.
     pub fn open(options: &Options) -> Result<Self, Error> {
-        Self::start(options, |pins| Programs::load(pins, &options.sizes))
+        Self::start(options, |pins| Programs::load(pins, &options.sizes, options.foreign_pods))
     }
 
     pub(crate) fn start(options: &Options, load: impl FnOnce(&Pins) -> Result<Programs, Error>) -> Result<Self, Error> {
@@ -135,6 +139,7 @@ impl Datapath {
             overlay: options.overlay.as_deref().map(attach::link_index).transpose()?,
             wireguard: attach::wireguard_links(),
             xdp: options.xdp,
+            is_detached: (options.starts_detached && pins.links()?.is_empty()).into(),
         };
         let config = write_config(&inspector, options, &attach_points)?;
         let tracer = trace_drops(&pins, &programs)?;
@@ -367,7 +372,7 @@ impl Datapath {
         })?;
         // The new socket programs may leave more flows to the packet programs, which refuse new
         // ones during the switch.
-        attach::attach_cgroup(&self.pins, &state.programs, &self.attach_points.cgroup)?;
+        self.attach_points.attach_sockets(&self.pins, &state.programs)?;
         attach::forget_others(&self.pins, &state.programs)?;
         // Programs have written to the old maps until they were replaced.
         migration.copy_former(&self.pins)?;
@@ -434,7 +439,7 @@ impl Datapath {
                 tracing::info!(map = other.map, from = other.capacity, to, "resized full map");
             }
         }
-        let programs = Programs::load(&self.pins, &self.sizes)?;
+        let programs = Programs::load(&self.pins, &self.sizes, state.config.flags & CONFIG_FOREIGN != 0)?;
         if state.migration.is_none() {
             self.attach_points.attach(&self.pins, &programs)?;
         }
@@ -454,8 +459,12 @@ impl Datapath {
 impl AttachPoints {
     /// Attaches all programs, or replaces those that are attached.
     pub(crate) fn attach(&self, pins: &Pins, programs: &Programs) -> Result<(), Error> {
-        attach::attach_cgroup(pins, programs, &self.cgroup)?;
+        self.attach_sockets(pins, programs)?;
         self.attach_interfaces(pins, programs)
+    }
+
+    fn attach_sockets(&self, pins: &Pins, programs: &Programs) -> Result<(), Error> {
+        if self.is_detached.load(Relaxed) { Ok(()) } else { attach::attach_cgroup(pins, programs, &self.cgroup) }
     }
 
     fn attach_interfaces(&self, pins: &Pins, programs: &Programs) -> Result<(), Error> {
@@ -465,6 +474,9 @@ impl AttachPoints {
     }
 
     pub(crate) fn attach_uplinks(&self, pins: &Pins, state: &State) -> Result<(), Error> {
+        if self.is_detached.load(Relaxed) {
+            return Ok(());
+        }
         uplink::attach(pins, &state.programs, &state.links, self.xdp, self.overlay.is_some())
     }
 }
@@ -565,7 +577,9 @@ fn write_config(inspector: &Inspector, options: &Options, attach_points: &Attach
         flags: held.flags & (CONFIG_CUSTOM_ROUTING | CONFIG_DEBUG | CONFIG_EGRESS | CONFIG_NODE_POLICY)
             | if options.requires_encryption { CONFIG_ENCRYPTED } else { 0 }
             | if options.has_mixed_routing { CONFIG_MIXED_ROUTING } else { 0 }
-            | if options.foreign_pods { CONFIG_FOREIGN } else { 0 }
+            | if options.starts_detached { held.flags & (CONFIG_DRAINING | CONFIG_JOINING) } else { 0 }
+            | if attach_points.is_detached.load(Relaxed) { CONFIG_DETACHED } else { 0 }
+            | if options.foreign_pods { CONFIG_FOREIGN | CONFIG_INHERITS } else { 0 }
             | if options.traffic_accounting { CONFIG_METERED } else { 0 }
             | if options.masquerade { CONFIG_MASQUERADE } else { 0 },
         abi: ABI_VERSION,

@@ -5,6 +5,7 @@ pub(crate) mod clock;
 pub(crate) mod clsact;
 pub(crate) mod drop_reasons;
 pub(crate) mod mapped;
+pub(crate) mod netfilter;
 pub(crate) mod netlink;
 pub(crate) mod probe;
 pub(crate) mod sock_diag;

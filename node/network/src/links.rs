@@ -27,7 +27,7 @@ pub(crate) struct Links {
     own: Vec<IpAddr>,
     /// Whether we made the node forward IPv6.
     forwards_v6: bool,
-    /// Whether the pods are ours. Otherwise, secondary interfaces are left alone.
+    /// Whether the pods are ours. Otherwise, the interfaces to local pods are left alone.
     has_pods: bool,
     addresses: watch::Sender<Vec<IpAddr>>,
 }
@@ -150,7 +150,11 @@ impl Links {
             let Uplink { index: ifindex, gateway_v6, is_veth, is_secondary, has_containers, .. } = *link;
             LinkSpec { ifindex, addresses: link.addresses.clone(), gateway_v6, is_veth, is_secondary, has_containers }
         };
-        links.iter().filter(|link| self.has_pods || !link.is_secondary).map(spec).collect()
+        // The replies of remote backends arrive at the other CNI's tunnel.
+        let may_get_replies = |link: &Uplink| {
+            !(link.is_veth || link.has_containers || link.addresses.is_empty() || link.name == "kube-ipvs0")
+        };
+        links.iter().filter(|link| self.has_pods || !link.is_secondary || may_get_replies(link)).map(spec).collect()
     }
 }
 

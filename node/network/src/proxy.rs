@@ -7,6 +7,7 @@
 //! backend on another node sees this node's address as the source.
 
 mod node;
+mod takeover;
 
 use std::future::ready;
 use std::net::{IpAddr, SocketAddr};

@@ -3,7 +3,8 @@
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use skep_abi::{
-    CT_SNAT, CtKind, FLOW_REFUSED, Metric, PROTO_ICMPV6, PROTO_SCTP, PROTO_UDP, REASON_UNKNOWN_PORT, TcProgram,
+    CONFIG_FOREIGN, CT_SNAT, CtKind, FLOW_REFUSED, Metric, PROTO_ICMPV6, PROTO_SCTP, PROTO_UDP, REASON_UNKNOWN_PORT,
+    TcProgram,
 };
 use skep_global::global;
 use skep_logic::{Cause, ETH_LEN, IpHeader, Packet as _, Transport, is_service_address};
@@ -192,7 +193,7 @@ fn translate_for_host(skb: Skb, cx: &mut Context) -> Step {
         return Ok(());
     }
     track::track_packet(cx);
-    if is_own || is_secondary(skb.ingress_ifindex()) {
+    if is_own || cx.is_on(CONFIG_FOREIGN) || is_secondary(skb.ingress_ifindex()) {
         translate::avoid_collision(skb, cx)?;
     }
     if has_no_socket {

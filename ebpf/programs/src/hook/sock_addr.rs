@@ -11,9 +11,10 @@ use aya_ebpf::{
 };
 use aya_log_ebpf::info;
 use skep_abi::{
-    Be16, CONFIG_DEBUG, CONFIG_FOLLOWED, CONFIG_WATCHED, FLOW_DECIDED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip,
-    Ip4, Metric, Origin, PARKING_PORT, PROTO_TCP, PROTO_UDP, REASON_UNKNOWN_PORT, SCOPE_EXTERNAL, SOCK_COUNTED,
-    SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SockOrigin, SvcKey, UdpOriginKey, is_daemon_thread,
+    Be16, CONFIG_DEBUG, CONFIG_DRAINING, CONFIG_FOLLOWED, CONFIG_INHERITS, CONFIG_WATCHED, FLOW_DECIDED,
+    FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip, Ip4, Metric, Origin, PARKING_PORT, PROTO_TCP, PROTO_UDP,
+    REASON_UNKNOWN_PORT, SCOPE_EXTERNAL, SOCK_COUNTED, SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SockOrigin, SvcKey,
+    Tuple, UdpOriginKey, is_daemon_thread,
 };
 use skep_global::global;
 use skep_logic::{Previous, Selected, Selection, find, is_hashed, is_service_address, pick, socket_hash};
@@ -23,6 +24,7 @@ use crate::maps::{POD_NETNS, SOCK_ORIGIN, SealedMap as _, UDP_ORIGIN, config, co
 use crate::observe::event::report_and_keep;
 use crate::observe::stats::{FLOW, REFUSED, add_stat};
 use crate::table::address::is_node;
+use crate::table::inherited::is_inherited;
 use crate::table::service::Services;
 
 const TRANSLATED: u32 = Metric::Connect as u32;
@@ -64,7 +66,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
     pub fn connect(&self) -> SockVerdict {
         let dst = self.destination();
         let mut chosen = ChosenBackend::default();
-        match choose_backend(self.0, &dst, &mut chosen) {
+        match choose_backend(self.0, &dst, &mut chosen, true) {
             Lookup::Backend => {
                 if dst.proto == PROTO_UDP {
                     self.remember(&dst, &chosen);
@@ -116,7 +118,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
     pub fn send(&self) -> SockVerdict {
         let dst = Destination { proto: PROTO_UDP, ..self.destination() };
         let mut chosen = ChosenBackend::default();
-        match choose_backend(self.0, &dst, &mut chosen) {
+        match choose_backend(self.0, &dst, &mut chosen, false) {
             Lookup::Backend => {
                 self.remember(&dst, &chosen);
                 count(Metric::SendMsg);
@@ -506,35 +508,50 @@ fn choose_from_service(ctx: *mut bpf_sock_addr, found: &mut FoundService, picked
     }
 }
 
-/// Whether the call is left to `pod_egress`, which translates each packet that leaves its pod
-/// (ADR 298).
+/// Whether the call's packets are translated instead: when they leave their pod (ADR 298), or by
+/// netfilter (ADR 349).
 #[global]
-fn is_per_packet(ctx: *mut bpf_sock_addr, proto: u32) -> bool {
+fn is_per_packet(ctx: *mut bpf_sock_addr, dst: &Destination, connects: bool) -> bool {
+    let Some(config) = config() else { return false };
     // SAFETY: the helper reads the context that it is given.
     let netns = unsafe { bpf_get_netns_cookie(ctx.cast()) };
-    let Some(config) = config().filter(|config| config.netns_cookie != netns && config.pods_cgroup != 0) else {
+    // SAFETY: the pointer is not used.
+    let is_new = || unsafe { SOCK_ORIGIN.get_ptr_mut(&SockAddrContext::new(ctx)) }.is_null();
+    if (config.flags & CONFIG_DRAINING != 0 && (connects || is_new()))
+        || (config.flags & CONFIG_INHERITS != 0 && dst.proto == PROTO_UDP && has_inherited_flow(ctx, dst, netns))
+    {
+        return true;
+    }
+    if config.netns_cookie == netns {
         return false;
-    };
+    }
     let pod = POD_NETNS.read_or_default(netns);
     if pod.endpoint == 0 {
         // A network namespace inside a pod has its own addresses and routes.
         // SAFETY: the helper takes no pointer.
-        return (0..CGROUP_DEPTH_MAX)
-            .any(|level| unsafe { bpf_get_current_ancestor_cgroup_id(level) } == config.pods_cgroup);
+        return config.pods_cgroup != 0
+            && (0..CGROUP_DEPTH_MAX)
+                .any(|level| unsafe { bpf_get_current_ancestor_cgroup_id(level) } == config.pods_cgroup);
     }
     // A socket that an earlier version has translated keeps its backends.
-    // SAFETY: the pointer is not used.
-    let is_new = || unsafe { SOCK_ORIGIN.get_ptr_mut(&SockAddrContext::new(ctx)) }.is_null();
-    pod.is_per_packet != 0 || (proto == u32::from(PROTO_UDP) && is_new())
+    pod.is_per_packet != 0 || (dst.proto == PROTO_UDP && config.pods_cgroup != 0 && is_new())
+}
+
+#[global]
+fn has_inherited_flow(ctx: *mut bpf_sock_addr, dst: &Destination, netns: u64) -> bool {
+    // SAFETY: the context and its socket are valid for the whole program.
+    let src_port = Be16::new(unsafe { (*(*ctx).__bindgen_anon_1.sk).src_port } as u16);
+    let (src, proto) = (Ip::of_cookie(netns), dst.proto);
+    is_inherited(&Tuple { src, dst: dst.addr, src_port, dst_port: dst.port, proto, zone: 0, pad: 0 })
 }
 
 /// Chooses a backend for a call.
 #[inline(always)]
-fn choose_backend(ctx: &SockAddrContext, dst: &Destination, chosen: &mut ChosenBackend) -> Lookup {
+fn choose_backend(ctx: &SockAddrContext, dst: &Destination, chosen: &mut ChosenBackend, connects: bool) -> Lookup {
     let mut found = FoundService::default();
     match find_called_service(ctx.sock_addr, dst, &mut found) {
         Lookup::NotService => Lookup::NotService,
-        _ if is_per_packet(ctx.sock_addr, dst.proto.into()) => Lookup::NotService,
+        _ if is_per_packet(ctx.sock_addr, dst, connects) => Lookup::NotService,
         Lookup::Backend => {
             if dst.proto == PROTO_UDP {
                 find_last_backend(ctx.sock_addr, dst, chosen);

@@ -1,8 +1,8 @@
 //! Stage 3: finds and updates the packet's connection. Later stages add connections through it.
 
 use skep_abi::{
-    Be16, CT_CHAINED, CT_COUNTERS, CT_PICKED_UP, CT_SNAT, CtKind, Metric, PROTO_TCP, PROTO_UDP, REMOTE_PODS, TcProgram,
-    Tuple,
+    Be16, CONFIG_INHERITS, CT_CHAINED, CT_COUNTERS, CT_PICKED_UP, CT_SNAT, CtKind, Metric, PROTO_TCP, PROTO_UDP,
+    REMOTE_PODS, TcProgram, Tuple,
 };
 use skep_global::global;
 use skep_logic::{
@@ -23,6 +23,7 @@ use crate::table::conntrack::{
     Added, abandon, claim, commit, connections_of, find_connection, may_be_tracked, now, reserve, update_connection,
 };
 use crate::table::datagram::{is_traced, trace_datagram};
+use crate::table::inherited::is_inherited;
 use crate::table::policy::peer;
 use crate::table::service::is_frontend;
 
@@ -245,7 +246,7 @@ fn is_masqueraded(cx: &mut Context) -> bool {
 fn has_other_owner(skb: Skb, cx: &Context) -> bool {
     let to = &cx.conn.entry.to;
     if cx.conn.entry.flags & CT_SNAT != 0 || !(cx.is_inbound() || cx.is_from_pod()) {
-        return is_of_host(skb, &cx.key);
+        return is_of_host(skb, &cx.key) || (cx.is_on(CONFIG_INHERITS) && is_inherited(&cx.key));
     }
     if to.proto != PROTO_TCP {
         return to.proto == PROTO_UDP && cx.is_from_pod() && is_traced(to, cx.now);

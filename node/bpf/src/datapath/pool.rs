@@ -37,7 +37,7 @@ impl Datapath {
     /// # Errors
     /// As for [`Datapath::open`], or the pool cannot be read or written.
     pub fn open_pooled(options: &Options, pool: &Path) -> Result<Self, Error> {
-        if options.pin_dir.exists() || options.sizes != Sizes::default() {
+        if options.pin_dir.exists() || options.foreign_pods || options.sizes != Sizes::default() {
             return Self::open(options);
         }
         let pins = Pins::new(&options.pin_dir);

@@ -6,7 +6,7 @@ use std::io;
 use std::os::fd::AsFd as _;
 use std::path::Path;
 
-use skep_abi::CONFIG_FOREIGN;
+use skep_abi::{CONFIG_DETACHED, CONFIG_FOREIGN};
 use skep_tables::Difference;
 
 use crate::error::Context as _;
@@ -104,7 +104,7 @@ impl Inspector {
     pub fn verify_programs(&self) -> Result<Vec<Difference>, Error> {
         self.require_node_netns()?;
         // Programs of an earlier version run until the new maps are complete.
-        if self.pins.has_former() {
+        if self.pins.has_former() || self.config()?.flags & CONFIG_DETACHED != 0 {
             return Ok(Vec::new());
         }
         let mut found = Vec::new();

@@ -10,7 +10,7 @@ use rtnetlink::packet_core::{
     NetlinkPayload, NetlinkSerializable,
 };
 use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
+use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
 use rtnetlink::sys::{Socket, protocols};
 
 const DATAGRAM_LEN_MAX: usize = 65_536;
@@ -28,13 +28,32 @@ impl Netlink {
         Socket::new(protocols::NETLINK_SOCK_DIAG).map(Self)
     }
 
+    pub(crate) fn netfilter() -> io::Result<Self> {
+        Socket::new(protocols::NETLINK_NETFILTER).map(Self)
+    }
+
+    /// Sends requests with their flags in one datagram. One of them must ask for an answer.
+    pub(crate) fn batch<T>(&mut self, requests: impl IntoIterator<Item = (T, u16)>) -> io::Result<()>
+    where
+        T: NetlinkSerializable + NetlinkDeserializable,
+    {
+        self.exchange::<T>(requests, drop)
+    }
+
+    /// The number of objects in a dump.
+    pub(crate) fn count<T: NetlinkSerializable + NetlinkDeserializable>(&mut self, request: T) -> io::Result<usize> {
+        let mut count = 0;
+        self.exchange::<T>([(request, NLM_F_DUMP)], |_| count += 1)?;
+        Ok(count)
+    }
+
     /// Sends a request, and returns the reply if there is one before the acknowledgement.
     pub(crate) fn call<T>(&mut self, request: T, flags: u16) -> io::Result<Option<T>>
     where
         T: NetlinkSerializable + NetlinkDeserializable,
     {
         let mut found = None;
-        self.exchange(request, flags | NLM_F_ACK, |reply| found = Some(reply))?;
+        self.exchange([(request, flags | NLM_F_ACK)], |reply| found = Some(reply))?;
         found.transpose()
     }
 
@@ -45,7 +64,7 @@ impl Netlink {
         request: impl NetlinkSerializable,
         mut visit: impl FnMut(T),
     ) -> io::Result<()> {
-        self.exchange(request, NLM_F_DUMP, |reply| match reply {
+        self.exchange([(request, NLM_F_DUMP)], |reply| match reply {
             Ok(object) => visit(object),
             Err(error) => tracing::debug!(%error, "failed to decode a netlink message; skipping it"),
         })
@@ -53,16 +72,18 @@ impl Netlink {
 
     fn exchange<T: NetlinkDeserializable>(
         &mut self,
-        request: impl NetlinkSerializable,
-        flags: u16,
+        requests: impl IntoIterator<Item = (impl NetlinkSerializable, u16)>,
         mut visit: impl FnMut(io::Result<T>),
     ) -> io::Result<()> {
-        let mut message = NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::InnerMessage(request));
-        message.header.flags = NLM_F_REQUEST | flags;
-        message.finalize();
         let mut buffer = Vec::with_capacity(DATAGRAM_LEN_MAX);
-        buffer.resize(message.buffer_len(), 0);
-        message.serialize(&mut buffer);
+        for (request, flags) in requests {
+            let mut message = NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::InnerMessage(request));
+            message.header.flags = NLM_F_REQUEST | flags;
+            message.finalize();
+            let start = buffer.len();
+            buffer.resize(start + message.buffer_len(), 0);
+            message.serialize(&mut buffer[start..]);
+        }
         self.0.send(&buffer, 0)?;
         loop {
             buffer.clear();
@@ -85,15 +106,33 @@ impl Netlink {
 
 /// Id of the network namespace of a veth's other end, plus 1; 0 if it is the calling thread's own.
 pub(crate) fn peer_netns(ifindex: u32) -> io::Result<u32> {
-    let mut request = LinkMessage::default();
-    request.header.index = ifindex;
-    let reply = Netlink::route()?.call(RouteNetlinkMessage::GetLink(request), 0)?;
-    let Some(RouteNetlinkMessage::NewLink(link)) = reply else { return Err(io::ErrorKind::InvalidData.into()) };
-    let id = link.attributes.iter().find_map(|attribute| match attribute {
+    let id = link_attributes(ifindex)?.into_iter().find_map(|attribute| match attribute {
         LinkAttribute::LinkNetNsId(id) => Some(id.cast_unsigned().wrapping_add(1)),
         _ => None,
     });
     Ok(id.unwrap_or(0))
+}
+
+/// The index of a veth's other end, if that is in another network namespace.
+pub(crate) fn veth_peer(ifindex: u32) -> Option<u32> {
+    let (mut peer, mut is_veth, mut is_elsewhere) = (None, false, false);
+    for attribute in link_attributes(ifindex).ok()? {
+        match attribute {
+            LinkAttribute::Link(index) => peer = Some(index),
+            LinkAttribute::LinkInfo(info) => is_veth = info.contains(&LinkInfo::Kind(InfoKind::Veth)),
+            LinkAttribute::LinkNetNsId(_) => is_elsewhere = true,
+            _ => {}
+        }
+    }
+    peer.filter(|_| is_veth && is_elsewhere)
+}
+
+fn link_attributes(ifindex: u32) -> io::Result<Vec<LinkAttribute>> {
+    let mut request = LinkMessage::default();
+    request.header.index = ifindex;
+    let reply = Netlink::route()?.call(RouteNetlinkMessage::GetLink(request), 0)?;
+    let Some(RouteNetlinkMessage::NewLink(link)) = reply else { return Err(io::ErrorKind::InvalidData.into()) };
+    Ok(link.attributes)
 }
 
 #[cfg(test)]

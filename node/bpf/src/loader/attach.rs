@@ -53,6 +53,9 @@ pub(crate) type AtLink<const N: usize = 2> = [(&'static str, &'static str, u32);
 pub(crate) static AT_POD: AtLink = [("podin_", "pod_ingress", TCX_EGRESS), ("pod_", "pod_egress", TCX_INGRESS)];
 /// Also at the pod's side of a netkit pair. It is only a shortcut.
 pub(crate) static AT_NETKIT: AtLink<1> = [("netkit_", "pod_netkit", NETKIT_PEER)];
+/// At the host side of the veth of another CNI's pod. Only a service proxy loads them.
+pub(crate) static AT_FOREIGN_POD: AtLink =
+    [("foreign_ingress_", "foreign_ingress", TCX_EGRESS), ("foreign_egress_", "foreign_egress", TCX_INGRESS)];
 /// At external interfaces. Replies must be translated before the first request comes in.
 pub(crate) static AT_UPLINK: AtLink =
     [("host_egress_", "host_egress", TCX_EGRESS), ("host_ingress_", "host_ingress", TCX_INGRESS)];
@@ -165,6 +168,21 @@ pub(crate) fn attach_pod(pins: &Pins, programs: &Programs, ifindex: u32) -> Resu
     }
 }
 
+/// Attaches the programs of another CNI's pod, unless it has those of any version.
+pub(crate) fn ensure_foreign_pod(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
+    if has_link(pins, &AT_FOREIGN_POD, ifindex)? {
+        Ok(())
+    } else {
+        attach_link(pins, programs, &AT_FOREIGN_POD, ifindex)
+    }
+}
+
+/// Detaches the programs of another CNI's pods for which `is_kept` is false.
+pub(crate) fn retain_foreign_pods(pins: &Pins, is_kept: impl Fn(u32) -> bool) -> Result<(), Error> {
+    let is_stale = |name: &&String| find(&AT_FOREIGN_POD, name).is_some_and(|(ifindex, ..)| !is_kept(ifindex));
+    pins.links()?.iter().filter(is_stale).try_for_each(|name| detach(pins, name))
+}
+
 fn attach_link(pins: &Pins, programs: &Programs, all: &[(&str, &str, u32)], ifindex: u32) -> Result<(), Error> {
     for (prefix, program, attach_type) in all {
         let target = Target::link(ifindex, *attach_type);
@@ -208,12 +226,13 @@ fn find_uplink(name: &str) -> Option<(u32, &'static str, u32)> {
 /// interfaces that no longer exist.
 pub(crate) fn adopt_links(pins: &Pins, programs: &Programs) -> Result<(), Error> {
     for name in pins.links()? {
-        let known = [&AT_POD[..], &AT_NETKIT, &AT_WIREGUARD]
+        let known = [&AT_POD[..], &AT_NETKIT, &AT_WIREGUARD, &AT_FOREIGN_POD]
             .iter()
             .find_map(|all| find(all, &name))
             .or_else(|| find_uplink(&name));
         let Some((ifindex, program, attach_type)) = known else { continue };
-        if !replace(pins, &name, programs.get(program).as_fd(), &Target::link(ifindex, attach_type))? {
+        let target = Target::link(ifindex, attach_type);
+        if !programs.find(program).map_or(Ok(false), |program| replace(pins, &name, program.as_fd(), &target))? {
             detach(pins, &name)?;
         }
     }

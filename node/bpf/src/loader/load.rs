@@ -31,7 +31,7 @@ pub(crate) struct Programs {
 impl Programs {
     /// Loads all programs. Pinned maps are adopted after a check, and missing ones are created and
     /// pinned.
-    pub(crate) fn load(pins: &Pins, sizes: &Sizes) -> Result<Self, Error> {
+    pub(crate) fn load(pins: &Pins, sizes: &Sizes, foreign_pods: bool) -> Result<Self, Error> {
         for spec in &MAPS {
             // The loader creates the map of socket storage, with the object's own BTF.
             if pins.open_map(spec)?.is_none() && spec.kind != MapKind::SkStorage {
@@ -39,7 +39,7 @@ impl Programs {
                 sys::pin(map.as_fd(), &pins.map(spec)).context(|| format!("pin map {}", spec.name))?;
             }
         }
-        let programs = Self::load_some(pins, |_| true)?;
+        let programs = Self::load_some(pins, |name| foreign_pods || !name.starts_with("foreign_"))?;
         // Checked again, because the objects may have been built with another version of
         // `skep-abi`.
         for spec in &MAPS {
@@ -49,7 +49,7 @@ impl Programs {
     }
 
     /// Loads some programs. All maps must be pinned, except that of socket storage.
-    pub(crate) fn load_some(pins: &Pins, is_wanted: fn(&str) -> bool) -> Result<Self, Error> {
+    pub(crate) fn load_some(pins: &Pins, is_wanted: impl Fn(&str) -> bool) -> Result<Self, Error> {
         match Self::load_with(pins, &is_wanted, true) {
             // A kernel in lockdown or without tracing refuses programs that read its memory.
             Err(Error::Program { program, source }) => {
@@ -104,7 +104,7 @@ impl Programs {
         self.by_name.iter().map(id).collect()
     }
 
-    /// A program that not all kernels load.
+    /// A program that not every node loads.
     pub(crate) fn find(&self, name: &str) -> Option<&OwnedFd> {
         self.by_name.get(name)
     }

@@ -11,8 +11,9 @@ use std::path::Path;
 use std::{fs, io};
 
 use skep_abi::{
-    ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CONNECTIONS, CONNTRACK, CT_COUNTS, CT_INDEX, DOMAINS, EGRESS, LOGS, MAPS,
-    METRICS, MapKind, MapSpec, NAMES, POLICY_HITS, POLICY_STATE, RECENT, RESOLVED, SOCK_ORIGIN, SVC_STATS, UDP_ORIGIN,
+    ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CONNECTIONS, CONNTRACK, CT_COUNTS, CT_INDEX, DOMAINS, EGRESS, INHERITED,
+    LOGS, MAPS, METRICS, MapKind, MapSpec, NAMES, POLICY_HITS, POLICY_STATE, RECENT, RESOLVED, SOCK_ORIGIN, SVC_STATS,
+    UDP_ORIGIN,
 };
 
 use self::connections::FormerTable;
@@ -25,8 +26,9 @@ use crate::loader::options::Sizes;
 use crate::loader::pin::{Pins, difference, is_fixed};
 
 /// Maps that are kept, and the consequence if one cannot be.
-const KEPT: [(MapSpec, &str); 15] = [
+const KEPT: [(MapSpec, &str); 16] = [
     (RECENT, "the flow history is lost"),
+    (INHERITED, "flows from before the takeover may break"),
     (NAMES, "services and pods get new ids"),
     (POLICY_STATE, "open connections are evaluated again at the next change of policy"),
     (DOMAINS, "answers briefly allow no address"),

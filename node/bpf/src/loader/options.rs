@@ -38,6 +38,9 @@ pub struct Options {
     pub addresses: Vec<IpAddr>,
     /// Whether another CNI manages the pod network. Only Services are then handled.
     pub foreign_pods: bool,
+    /// Whether a new datapath starts in [`crate::Phase::Observing`], and an adopted one keeps its
+    /// phase.
+    pub starts_detached: bool,
     /// Whether the bytes of connections are counted.
     pub traffic_accounting: bool,
     /// XDP forwarding mode.
@@ -170,6 +173,7 @@ impl Options {
             nat_ports: 1_024..=u16::MAX,
             addresses: Vec::new(),
             foreign_pods: false,
+            starts_detached: false,
             traffic_accounting: true,
             xdp: Xdp::default(),
             node_ports: 30_000..=32_767,

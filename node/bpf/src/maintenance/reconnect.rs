@@ -10,7 +10,9 @@ use std::net::UdpSocket;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::{fs, io};
 
-use skep_abi::{Be16, Ip, NODE_OWN, PARKING_PORT, PROTO_UDP, SCOPE_EXTERNAL, SvcKey, is_daemon_thread};
+use skep_abi::{
+    Be16, CONFIG_DETACHED, Ip, NODE_OWN, PARKING_PORT, PROTO_UDP, SCOPE_EXTERNAL, SvcKey, is_daemon_thread,
+};
 
 use crate::error::Context as _;
 use crate::inspect::sockets::{UdpSocketId, connected_udp};
@@ -24,10 +26,10 @@ impl Inspector {
     /// # Errors
     /// The kernel does not list its sockets, or a map cannot be read.
     pub fn stale_udp_sockets(&self, gone: &HashSet<RemovedBackend>) -> Result<Vec<UdpSocketId>, Error> {
-        if self.maps.pod_netns.get(&probe::netns_cookie()?)?.is_some() {
+        let config = self.maps.config.get(&0)?.unwrap_or_default();
+        if config.flags & CONFIG_DETACHED != 0 || self.maps.pod_netns.get(&probe::netns_cookie()?)?.is_some() {
             return Ok(Vec::new());
         }
-        let config = self.maps.config.get(&0)?.unwrap_or_default();
         let removed = gone.iter().filter(|one| one.proto == PROTO_UDP).map(|one| (one.addr, one.port));
         let parking = [config.node_v4, config.node_v6].map(|node| (node, PARKING_PORT));
         let dead: HashSet<(Ip, Be16)> = removed.chain(parking).collect();

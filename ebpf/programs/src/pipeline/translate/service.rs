@@ -3,10 +3,10 @@
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use skep_abi::{
-    CONFIG_FOREIGN, CONFIG_WATCHED, CT_COUNTED, CT_ENDED, CT_ONE_WAY, CT_SNAT, CtKind, FLOW_FORWARDED, FLOW_REFUSED,
-    Metric, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, REMOTE_NODE, REMOTE_PODS,
-    SCOPE_EXTERNAL, SVC_DSR, SVC_EXTERNAL, SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY,
-    SVC_SOURCES, SVC_TWO_SCOPES, Source, SvcKey, TcProgram,
+    CONFIG_DRAINING, CONFIG_FOREIGN, CONFIG_INHERITS, CONFIG_JOINING, CONFIG_WATCHED, CT_COUNTED, CT_ENDED, CT_ONE_WAY,
+    CT_SNAT, CtKind, FLOW_FORWARDED, FLOW_REFUSED, Metric, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, REASON_UNKNOWN_BACKEND,
+    REASON_UNKNOWN_PORT, REMOTE_NODE, REMOTE_PODS, SCOPE_EXTERNAL, SVC_DSR, SVC_EXTERNAL, SVC_EXTERNAL_IP,
+    SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_SOURCES, SVC_TWO_SCOPES, Source, SvcKey, TcProgram,
 };
 use skep_global::global;
 use skep_logic::{
@@ -25,6 +25,7 @@ use crate::pipeline::{classify, route, track};
 use crate::rare::answer::{echo, reject};
 use crate::step::Step;
 use crate::table::address::{find_egress, find_link, is_of_stack, is_pods, is_secondary, remote_flags};
+use crate::table::inherited::is_inherited;
 use crate::table::service::Services;
 
 /// The flags of a node port whose backends depend on the client.
@@ -74,6 +75,9 @@ pub fn balance(skb: Skb, cx: &mut Context) -> Step {
 
 #[global]
 fn connect_to_backend(skb: Skb, cx: &mut Context) -> Step {
+    if is_left_to_netfilter(cx) {
+        return Ok(());
+    }
     let mut found = find_service(cx);
     if found != Lookup::Unchanged && cx.is_inbound() {
         found = admit_inbound(skb, cx, found);
@@ -99,6 +103,19 @@ fn connect_to_backend(skb: Skb, cx: &mut Context) -> Step {
         }
     }
     Ok(())
+}
+
+/// Whether kube-proxy's rules or one of their flows get the packet (ADR 349).
+#[inline(always)]
+fn is_left_to_netfilter(cx: &Context) -> bool {
+    cx.is_on(CONFIG_DRAINING | CONFIG_INHERITS) && is_for_kube_proxy(cx)
+}
+
+#[global]
+fn is_for_kube_proxy(cx: &Context) -> bool {
+    let is_unlisted = cx.is_on(CONFIG_JOINING) && !cx.flow.opens;
+    cx.conn.is(CtKind::NONE)
+        && (cx.is_on(CONFIG_DRAINING) || is_unlisted || (!cx.flow.is_syn() && is_inherited(&cx.flow.tuple)))
 }
 
 /// Adjusts the result of [`find_service`] for a packet that is not from a local pod.
@@ -163,6 +180,7 @@ pub fn refuse_transit(skb: Skb, cx: &mut Context) -> Step {
     let is_discovery = cx.ip.proto == PROTO_ICMPV6 && cx.flow.transport == Transport::Portless && cx.ip.hops() == 255;
     let loops = SVC.contains(SvcKey::external_address(cx.ip.dst))
         && !is_discovery
+        && !is_left_to_netfilter(cx)
         && (cx.flow.opens || !cx.is_on(CONFIG_FOREIGN))
         && !is_pods(&cx.ip.dst)
         && !find_egress(&cx.ip.src, &mut cx.egress)

@@ -1,0 +1,12 @@
+//! The flows that kube-proxy translated before Skep took over (ADR 349).
+
+use skep_abi::Tuple;
+use skep_global::global;
+
+use crate::maps::INHERITED;
+
+/// Whether packets with this tuple belong to netfilter.
+#[global]
+pub fn is_inherited(tuple: &Tuple) -> bool {
+    INHERITED.get_ptr(&Tuple { zone: 0, ..*tuple }).is_some()
+}

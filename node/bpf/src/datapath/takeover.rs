@@ -1,0 +1,272 @@
+//! Takes Services over from kube-proxy, and hands them back (ADR 349).
+//!
+//! Make one of these calls at a time, in the node's network namespace. `pods` are the paths of the
+//! pods' network namespaces.
+
+use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
+use std::os::fd::AsFd as _;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
+
+use netlink_packet_sock_diag::inet::StateFlags;
+use skep_abi::{
+    BACKENDS, Backend, CONFIG_DETACHED, CONFIG_DRAINING, CONFIG_INHERITS, CONFIG_JOINING, CtKind, INHERITED, Ip,
+    PROTO_UDP, PodNetns, SCOPE_EXTERNAL, SCOPE_INTERNAL, SOCK_ORIGIN, SockOrigin, Svc, SvcKey, Tuple,
+};
+use skep_logic::{is_closed, is_hashed, snat_range};
+
+use crate::error::Context as _;
+use crate::kernel::mapped::MappedRows;
+use crate::kernel::netfilter::{self, Flow};
+use crate::kernel::sock_diag::Query;
+use crate::kernel::stack::in_netns;
+use crate::kernel::table::Table;
+use crate::kernel::{netlink, probe};
+use crate::loader::attach;
+use crate::{Datapath, Error, Inspector, UdpSocketId, reconnect_udp_sockets};
+
+/// An idle UDP flow is taken from netfilter this long before it expires there.
+const EXPIRY_MARGIN_S: u32 = 10;
+
+/// What a service proxy does with traffic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// The tables are filled, but no program changes traffic.
+    Observing,
+    /// New connections are translated.
+    Serving,
+    /// Translated connections go on, and new ones are left to netfilter.
+    Draining,
+}
+
+/// An address in a network namespace.
+struct Address {
+    ip: IpAddr,
+    cookie: u64,
+    /// The other end of its interface, if that is a veth.
+    peer: Option<u32>,
+}
+
+impl Datapath {
+    /// The phase. It outlives the daemon.
+    pub fn phase(&self) -> Phase {
+        match self.state().config.flags & (CONFIG_DETACHED | CONFIG_DRAINING) {
+            0 => Phase::Serving,
+            CONFIG_DRAINING => Phase::Draining,
+            _ => Phase::Observing,
+        }
+    }
+
+    /// Enters [`Phase::Serving`]. Flows that netfilter translates stay there. `per_packet` is as
+    /// for [`Datapath::sync_per_packet_pods`].
+    ///
+    /// # Errors
+    /// A program cannot be attached, or a map cannot be written.
+    pub fn serve(&self, pods: &[PathBuf], per_packet: &HashSet<IpAddr>) -> Result<(), Error> {
+        if self.state().config.flags & (CONFIG_DETACHED | CONFIG_DRAINING | CONFIG_JOINING) == 0 {
+            return Ok(());
+        }
+        // Nothing is translated until all programs are in place.
+        self.set_flag(CONFIG_DRAINING | CONFIG_JOINING | CONFIG_INHERITS, true)?;
+        self.set_detached(false)?;
+        self.repair_programs()?;
+        self.sync_per_packet_pods(pods, per_packet)?;
+        let (kernel, cookies) = (self.inspect(), cookies(pods)?);
+        kernel.inherit(&cookies)?;
+        self.set_flag(CONFIG_DRAINING, false)?;
+        // Flows have begun since they were listed.
+        kernel.inherit(&cookies)?;
+        self.set_flag(CONFIG_JOINING, false)?;
+        self.inspect().reconnect_to_services(pods)
+    }
+
+    /// Enters [`Phase::Draining`], unless the datapath only observes.
+    ///
+    /// # Errors
+    /// The map cannot be written.
+    pub fn drain(&self) -> Result<(), Error> {
+        self.set_flag(CONFIG_DRAINING, true)
+    }
+
+    /// The flows that [`Datapath::detach`] would break or move to another backend. A translated TCP
+    /// socket needs no program, and is not counted.
+    ///
+    /// # Errors
+    /// Connections or sockets cannot be listed.
+    pub fn dependent_flows(&self, pods: &[PathBuf]) -> Result<usize, Error> {
+        if self.phase() == Phase::Observing {
+            return Ok(0);
+        }
+        let kernel = self.inspect();
+        let mut flows = everywhere(pods, || kernel.translated_udp(StateFlags::all()))?.len();
+        kernel.visit_connections(|row, _, _| flows += usize::from(!is_closed(row.status.state)))?;
+        Ok(flows)
+    }
+
+    /// Enters [`Phase::Observing`]. Connected UDP sockets get their Service's address back.
+    ///
+    /// # Errors
+    /// A program cannot be detached, or a map cannot be written.
+    pub fn detach(&self, pods: &[PathBuf]) -> Result<(), Error> {
+        let kernel = self.inspect();
+        if self.phase() != Phase::Observing {
+            self.drain()?;
+            reconnect_udp_sockets(&everywhere(pods, || kernel.translated_udp(StateFlags::ESTABLISHED))?)?;
+        }
+        self.set_detached(true)?;
+        self.pins.links()?.iter().try_for_each(|name| attach::detach(&self.pins, name))?;
+        kernel.delete_connections(&kernel.connections()?).map(drop)
+    }
+
+    /// Forgets the flows of netfilter that have ended, and the UDP flows whose backend is gone.
+    ///
+    /// # Errors
+    /// Flows cannot be listed, or the map cannot be written.
+    pub fn prune_inherited(&self, pods: &[PathBuf]) -> Result<(), Error> {
+        // During a migration, the tables of Services are incomplete.
+        if self.state().config.flags & CONFIG_INHERITS == 0 || self.pins.has_former() {
+            return Ok(());
+        }
+        let kernel = self.inspect();
+        let table = kernel.inherited()?;
+        let held = table.dump()?;
+        if held.is_empty() {
+            return self.set_flag(CONFIG_INHERITS, false);
+        }
+        let live = if self.phase() == Phase::Serving { kernel.netfilter_tuples()? } else { HashSet::new() };
+        let is_gone = |(key, src): &(Tuple, Ip)| !live.contains(&Tuple { src: *src, ..*key });
+        let gone: Vec<_> = held.into_iter().filter(is_gone).map(|(key, _)| key).collect();
+        table.delete_all(&gone)?;
+        if gone.iter().any(|key| key.proto == PROTO_UDP) { kernel.reconnect_to_services(pods) } else { Ok(()) }
+    }
+
+    /// Translates the packets of the pods with these addresses at their veths, instead of their
+    /// sockets. Returns the addresses that are on no veth of a pod.
+    ///
+    /// # Errors
+    /// A program cannot be attached, or a map cannot be written.
+    pub fn sync_per_packet_pods(&self, pods: &[PathBuf], wanted: &HashSet<IpAddr>) -> Result<Vec<IpAddr>, Error> {
+        if self.phase() == Phase::Observing {
+            return Ok(Vec::new());
+        }
+        let (mut veths, mut missing, own) = (HashMap::new(), wanted.clone(), probe::netns_cookie()?);
+        let pods = if wanted.is_empty() { &[] } else { pods };
+        for Address { ip, cookie, peer } in everywhere(pods, addresses)? {
+            if let Some(ifindex) = peer.filter(|_| cookie != own && wanted.contains(&ip)) {
+                veths.insert(cookie, ifindex);
+                missing.remove(&ip);
+            }
+        }
+        let table = &self.inspect().maps.pod_netns;
+        let held: HashSet<u64> = table.dump()?.into_iter().map(|(cookie, _)| cookie).collect();
+        table.delete_all(&held.into_iter().filter(|cookie| !veths.contains_key(cookie)).collect::<Vec<_>>())?;
+        attach::retain_foreign_pods(&self.pins, |ifindex| veths.values().any(|veth| *veth == ifindex))?;
+        for (cookie, ifindex) in veths {
+            attach::ensure_foreign_pod(&self.pins, &self.state().programs, ifindex)?;
+            table.put(&cookie, &PodNetns { endpoint: ifindex, is_per_packet: 1 })?;
+        }
+        Ok(missing.into_iter().collect())
+    }
+
+    fn set_detached(&self, is_detached: bool) -> Result<(), Error> {
+        self.attach_points.is_detached.store(is_detached, Relaxed);
+        self.set_flag(CONFIG_DETACHED, is_detached)
+    }
+}
+
+impl Inspector {
+    fn inherited(&self) -> Result<Table<Tuple, Ip>, Error> {
+        Ok(Table::new(self.pins.require_map(&INHERITED)?, INHERITED))
+    }
+
+    fn inherit(&self, cookies: &HashMap<Ip, u64>) -> Result<(), Error> {
+        let mut entries = Vec::new();
+        for tuple in self.netfilter_tuples()? {
+            let netns = cookies.get(&tuple.src).filter(|_| tuple.proto == PROTO_UDP);
+            entries.extend(netns.map(|cookie| (Tuple { src: Ip::of_cookie(*cookie), ..tuple }, tuple.src)));
+            entries.push((tuple, tuple.src));
+        }
+        // Most UDP flows are finished DNS queries.
+        entries.sort_by_key(|(key, _)| (key.proto == PROTO_UDP, key.dst_port.get() == 53));
+        match self.inherited()?.put_all(&entries) {
+            Err(Error::Full(full)) => {
+                tracing::warn!(full.capacity, "map INHERITED is full; some of kube-proxy's flows may break");
+                Ok(())
+            }
+            written => written,
+        }
+    }
+
+    /// The tuples of netfilter's flows to Services that the programs might take for their own.
+    fn netfilter_tuples(&self) -> Result<HashSet<Tuple>, Error> {
+        let (first, last) = snat_range(&self.config()?, CtKind::SERVICE);
+        let rows = MappedRows::<Backend>::open(&self.pins, &BACKENDS, false)?;
+        let (mut tuples, mut frontends) = (HashSet::new(), HashMap::new());
+        let visited = netfilter::visit_translated(|Flow { original, reply, expires_s }| {
+            let key = SvcKey { addr: original.dst, port: original.dst_port, proto: original.proto, scope: 0 };
+            let mut frontends = frontends.entry(key).or_insert_with(|| self.frontends_at(key)).iter();
+            let is_backend = |row| rows.get(row).is_some_and(|it| (it.addr, it.port) == (reply.src, reply.src_port));
+            let is_needed = if original.proto == PROTO_UDP {
+                expires_s > EXPIRY_MARGIN_S
+                    && frontends.any(|it| (it.base..it.base + it.active + it.terminating).any(is_backend))
+            } else {
+                frontends.any(|it| is_hashed(it, false))
+            };
+            tuples.extend(is_needed.then_some(original));
+            if reply.dst != original.src && (first..=last).contains(&reply.dst_port.get()) {
+                tuples.insert(reply);
+            }
+        });
+        match visited {
+            Err(error) if netfilter::is_unsupported(&error) => Ok(tuples),
+            visited => visited.map(|()| tuples).context(|| "list netfilter's connections".to_owned()),
+        }
+    }
+
+    /// The frontends of both scopes at an address, or at its port of the node.
+    fn frontends_at(&self, key: SvcKey) -> Vec<Svc> {
+        let scopes = |addr| [SCOPE_EXTERNAL, SCOPE_INTERNAL].map(|scope| SvcKey { addr, scope, ..key });
+        let keys = [key.addr, key.addr.any()].into_iter().flat_map(scopes);
+        keys.filter_map(|key| self.maps.services.get(&key).ok()?).collect()
+    }
+
+    /// Gives a backend to the connected UDP sockets that have no flow in netfilter.
+    fn reconnect_to_services(&self, pods: &[PathBuf]) -> Result<(), Error> {
+        reconnect_udp_sockets(&everywhere(pods, || self.stale_udp_sockets(&HashSet::new()))?).map(drop)
+    }
+
+    fn translated_udp(&self, states: StateFlags) -> Result<Vec<UdpSocketId>, Error> {
+        let (storage, mut found) = (self.pins.require_map(&SOCK_ORIGIN)?, Vec::new());
+        let listed = Query { storage: Some(storage.as_fd()), ..Query::new(PROTO_UDP, states) }.visit(|socket| {
+            if socket.storage::<SockOrigin>().is_some() {
+                found.push(UdpSocketId { inode: socket.0.header.inode, cookie: socket.cookie() });
+            }
+        });
+        listed.map(|()| found).context(|| "list UDP sockets".to_owned())
+    }
+}
+
+/// Lists something in the calling thread's network namespace, and in the pods' that still exist.
+fn everywhere<T: Send>(pods: &[PathBuf], list: impl Fn() -> Result<Vec<T>, Error> + Sync) -> Result<Vec<T>, Error> {
+    let mut all = list()?;
+    for listed in pods.iter().filter_map(|netns| in_netns(netns, &list)) {
+        all.extend(listed?);
+    }
+    Ok(all)
+}
+
+fn cookies(pods: &[PathBuf]) -> Result<HashMap<Ip, u64>, Error> {
+    Ok(everywhere(pods, addresses)?.into_iter().rev().map(|it| (it.ip.into(), it.cookie)).collect())
+}
+
+fn addresses() -> Result<Vec<Address>, Error> {
+    let cookie = probe::netns_cookie()?;
+    let decode = |it: nix::ifaddrs::InterfaceAddress| {
+        let (address, ifindex) = (it.address?, attach::link_index(&it.interface_name).ok()?);
+        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
+        let ip = v4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))?;
+        Some(Address { ip, cookie, peer: netlink::veth_peer(ifindex) })
+    };
+    Ok(nix::ifaddrs::getifaddrs().context(|| "list addresses".to_owned())?.filter_map(decode).collect())
+}

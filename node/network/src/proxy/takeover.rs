@@ -1,0 +1,162 @@
+//! Switches the datapath between its phases beside kube-proxy, and tells it which pods have a
+//! sidecar (ADR 349).
+
+use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use futures::StreamExt as _;
+use k8s_openapi::api::core::v1::Pod;
+use kube::runtime::watcher::{Config, Event};
+use kube::{Client, ResourceExt as _};
+use skep_bpf::{Datapath, Error};
+use skep_netmodel::ServiceTranslation;
+use skep_supervisor::Tasks;
+use tokio::sync::watch;
+
+use crate::stale::PodNamespaces;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+const PRUNE_INTERVAL_MAX: Duration = Duration::from_secs(8);
+const LIST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The addresses of the pods that are translated per packet, by UID; `None` until they are listed.
+type PerPacket = Option<HashMap<String, Vec<IpAddr>>>;
+
+/// The phases of a service proxy's datapath. Each method is idempotent.
+pub(crate) struct Takeover {
+    datapath: Arc<Mutex<Arc<Datapath>>>,
+    pods: PodNamespaces,
+    per_packet: watch::Sender<PerPacket>,
+}
+
+impl Takeover {
+    pub(crate) fn start(
+        datapath: &Arc<Datapath>,
+        pods: PodNamespaces,
+        client: &Client,
+        node: &str,
+        tasks: &mut Tasks,
+    ) -> Arc<Self> {
+        let datapath = Arc::new(Mutex::new(Arc::clone(datapath)));
+        let takeover = Arc::new(Self { datapath, pods, per_packet: watch::Sender::default() });
+        let config = Config::default().fields(&format!("spec.nodeName={node}"));
+        let (this, client) = (Arc::clone(&takeover), client.clone());
+        tasks.spawn("takeover", move |stop| {
+            let (this, client, config) = (Arc::clone(&this), client.clone(), config.clone());
+            stop.run_until_cancelled_owned(async move {
+                tokio::join!(this.watch_pods(&client, config), this.apply_pods(), this.prune());
+            })
+        });
+        takeover
+    }
+
+    /// Translates new connections. All Services must be in the tables.
+    pub(crate) async fn serve(&self) -> Result<()> {
+        let mut seen = self.per_packet.subscribe();
+        let listed = tokio::time::timeout(LIST_TIMEOUT, seen.wait_for(Option::is_some)).await.map(drop);
+        listed.context("list this node's Pods, to find those with a sidecar")?;
+        self.call(move |datapath, pods| datapath.serve(pods, &addresses(&seen))).await
+    }
+
+    /// Leaves new connections to kube-proxy.
+    pub(crate) async fn drain(&self) -> Result<()> {
+        self.call(|datapath, _| datapath.drain()).await
+    }
+
+    /// The connections that [`Takeover::detach`] would break or move.
+    pub(crate) async fn open_connections(&self) -> Result<usize> {
+        self.call(Datapath::dependent_flows).await
+    }
+
+    /// Stops changing traffic.
+    pub(crate) async fn detach(&self) -> Result<()> {
+        self.call(Datapath::detach).await
+    }
+
+    /// Keeps the rules of a stopped kube-proxy from acting on new connections.
+    pub(crate) async fn disable_kube_proxy_rules(&self) -> Result<()> {
+        self.call(|_, _| skep_bpf::disable_kube_proxy_rules()).await
+    }
+
+    /// Whether kube-proxy has written its rules for each of the node's address families.
+    pub(crate) async fn has_kube_proxy_rules(&self) -> Result<bool> {
+        self.call(|datapath, _| {
+            let config = datapath.inspect().config()?;
+            Ok((config.node_v4.is_none() || skep_bpf::has_kube_proxy_rules(true)?)
+                && (config.node_v6.is_none() || skep_bpf::has_kube_proxy_rules(false)?))
+        })
+        .await
+    }
+
+    async fn call<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&Datapath, &[PathBuf]) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T> {
+        let (datapath, pods) = (Arc::clone(&self.datapath), self.pods.clone());
+        let in_turn = move || call(&datapath.lock().unwrap_or_else(PoisonError::into_inner), &pods.list());
+        Ok(tokio::task::spawn_blocking(in_turn).await??)
+    }
+
+    async fn watch_pods(&self, client: &Client, config: Config) {
+        let (mut events, mut pods) = (skep_informer::watch::<Pod>(client, config), HashMap::new());
+        while let Some(event) = events.next().await {
+            match &event {
+                Event::Init => pods.clear(),
+                Event::InitDone => {}
+                Event::InitApply(pod) | Event::Apply(pod) | Event::Delete(pod) => {
+                    let uid = pod.uid().unwrap_or_default();
+                    match per_packet_addresses(pod).filter(|_| !matches!(event, Event::Delete(_))) {
+                        Some(addresses) => pods.insert(uid, addresses),
+                        None => pods.remove(&uid),
+                    };
+                }
+            }
+            if !matches!(event, Event::Init | Event::InitApply(_)) {
+                self.per_packet.send_if_modified(|held| held.replace(pods.clone()) != *held);
+            }
+        }
+    }
+
+    async fn apply_pods(&self) {
+        let mut seen = self.per_packet.subscribe();
+        while seen.changed().await.is_ok() {
+            let wanted = addresses(&seen);
+            match self.call(move |datapath, pods| datapath.sync_per_packet_pods(pods, &wanted)).await {
+                Ok(missing) if missing.is_empty() => {}
+                Ok(missing) => tracing::warn!(?missing, "found no veth for pods; their sidecars see no cluster IPs"),
+                Err(error) => {
+                    tracing::warn!(error = format!("{error:#}"), "failed to set up pods with a sidecar; retrying");
+                    tokio::time::sleep(INTERVAL).await;
+                    seen.mark_changed();
+                }
+            }
+        }
+    }
+
+    async fn prune(&self) {
+        loop {
+            let start = Instant::now();
+            if let Err(error) = self.call(Datapath::prune_inherited).await {
+                tracing::warn!(error = format!("{error:#}"), "failed to check kube-proxy's open flows; retrying");
+            }
+            // A large connection table is listed less often.
+            tokio::time::sleep(start.elapsed().saturating_mul(20).clamp(INTERVAL, PRUNE_INTERVAL_MAX)).await;
+        }
+    }
+}
+
+fn addresses(seen: &watch::Receiver<PerPacket>) -> HashSet<IpAddr> {
+    seen.borrow().iter().flat_map(HashMap::values).flatten().copied().collect()
+}
+
+fn per_packet_addresses(pod: &Pod) -> Option<Vec<IpAddr>> {
+    let status = pod.status.as_ref()?;
+    let is_wanted = ServiceTranslation::of_pod(pod.annotations()) == Some(ServiceTranslation::Packet)
+        && pod.spec.as_ref()?.host_network != Some(true)
+        && !matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
+    is_wanted.then(|| status.pod_ips.iter().flatten().filter_map(|it| it.ip.parse().ok()).collect())
+}
