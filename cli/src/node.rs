@@ -1,5 +1,6 @@
 //! `skep node`: runs only a node, or only one part of a node.
 
+mod chart;
 mod proxy;
 
 use std::net::IpAddr;
@@ -79,6 +80,8 @@ pub(crate) struct Args {
 /// The node components that can run standalone.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Only {
+    /// A service proxy that builds its tables and reports, but changes no traffic.
+    Observe,
     /// A kube-proxy replacement. Does not need Skep's kubelet, container runtime or pod network.
     ServiceProxy,
 }
@@ -91,7 +94,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         settings::enter_netns(args.netns.as_deref())?;
         return proxy::clean_up();
     }
-    if args.only == Some(Only::ServiceProxy) {
+    if args.only.is_some() {
         settings::enter_netns(args.netns.as_deref())?;
         let run = async {
             report_readiness(manager);

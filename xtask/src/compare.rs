@@ -30,6 +30,9 @@ pub(crate) enum Peer {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         rest: Vec<String>,
     },
+    /// Run the commands of docs/existing-clusters.md in clusters of upstream's binaries, under
+    /// load. Needs root and micromamba.
+    Chart,
     /// Record CoreDNS's answers for every record type at every form of name, and compare Skep's
     /// with them, also through glibc, musl and Go. Needs root and micromamba.
     Dns,
@@ -55,6 +58,7 @@ pub(crate) enum Peer {
 pub(crate) fn run(peer: &Peer) -> Result<()> {
     match peer {
         Peer::Api { rest } => api(rest),
+        Peer::Chart => crate::upstream::test_chart(),
         Peer::Dns => dns(),
         Peer::Clients(args) => clients::run(args),
         Peer::Node { parts } => node::run(&install("kubernetes-node", KUBERNETES, "bin/kubelet")?, parts),

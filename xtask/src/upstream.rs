@@ -42,12 +42,33 @@ pub(crate) fn start(name: &str, nodes: u8, options: &Options, profile: Profile) 
 
 /// Returns a command of `tests/upstream/cluster.sh`.
 pub(crate) fn script(name: &str, verb: &str) -> Result<Command> {
-    let mut command = Command::new(paths::root().join("tests/upstream/cluster.sh"));
+    let mut command = command("cluster.sh", None)?;
+    command.args([name, verb]);
+    Ok(command)
+}
+
+/// Runs the scripts that test the chart, each in a new cluster. One that fails keeps its cluster.
+pub(crate) fn test_chart() -> Result<()> {
+    const NAME: &str = "chart";
+    let runs = [
+        ("service-proxy.sh", "vxlan", "nftables"),
+        ("service-proxy.sh", "vxlan", "iptables"),
+        ("network.sh", "none", "none"),
+    ];
+    for (file, cni, kube_proxy) in runs {
+        start(NAME, 2, &Options { cni: cni.to_owned(), kube_proxy: kube_proxy.to_owned() }, Profile::Dev)?;
+        shell::run(command(file, Some(tools::HELM.directory()?))?.arg(NAME))?;
+        shell::run(&mut script(NAME, "down")?)?;
+    }
+    Ok(())
+}
+
+/// A script with kubectl, skep and the directory `more` on its PATH.
+fn command(file: &str, more: Option<PathBuf>) -> Result<Command> {
+    let mut command = Command::new(paths::root().join("tests/upstream").join(file));
     let own = [kubectl::path()?, build::skep(Profile::Dev)].map(|binary| binary.with_file_name(""));
     let others = std::env::var_os("PATH").unwrap_or_default();
-    command
-        .env("PATH", std::env::join_paths(own.into_iter().chain(std::env::split_paths(&others)))?)
-        .args([name, verb]);
+    command.env("PATH", std::env::join_paths(own.into_iter().chain(more).chain(std::env::split_paths(&others)))?);
     Ok(command)
 }
 

@@ -15,6 +15,12 @@ rules:
   - apiGroups: [""]
     resources: [events]
     verbs: [create, patch]
+  {{- if or (ne .Values.mode "observe") .Release.IsUpgrade }}
+  # For pods with sidecars, also while a node returns to kube-proxy.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list, watch]
+  {{- end }}
   # The condition SkepNetwork, and the label network.skep.io/serving.
   - apiGroups: [""]
     resources: [nodes/status]

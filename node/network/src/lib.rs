@@ -62,7 +62,10 @@ mod watches;
 pub use dns::stop_dns_server;
 pub use node::NodeNetwork;
 pub use options::{Options, StubDomain};
-pub use proxy::{ProxyOptions, run_service_proxy, validate_node_name};
+pub use proxy::{
+    Handover, PROXY_CONDITION, ProxyOptions, ProxyState, SERVING_LABEL, SWITCH_LABEL, Serve, run_service_proxy,
+    stand_by, validate_node_name,
+};
 pub use proxy_health::report_ready;
 pub use skep_dns::{is_server as is_dns_server, server_main as dns_server_main};
 pub use socket::socket_path;

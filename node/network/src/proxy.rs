@@ -6,7 +6,9 @@
 //! through the kernel's stack, which has the route and applies the rules of the pod network. A
 //! backend on another node sees this node's address as the source.
 
+mod lifecycle;
 mod node;
+mod status;
 mod takeover;
 
 use std::future::ready;
@@ -21,7 +23,7 @@ use futures::stream::select;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::runtime::watcher::Config;
-use skep_bpf::{Datapath, MapSizes, Timeouts, Xdp};
+use skep_bpf::{Datapath, MapSizes, Phase, Timeouts, Xdp};
 use skep_informer::{Recorder, watch};
 use skep_netmodel::NodeIdentity;
 use skep_netstream::Item;
@@ -30,7 +32,12 @@ use skep_supervisor::Tasks;
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 
+use self::lifecycle::Lifecycle;
+pub use self::lifecycle::{Handover, Serve, stand_by};
 use self::node::NodeState;
+use self::status::Status;
+pub use self::status::{PROXY_CONDITION, ProxyState, SERVING_LABEL, SWITCH_LABEL};
+use self::takeover::Takeover;
 use crate::inputs::on_own_thread;
 use crate::links::{self, Links};
 use crate::node::detach;
@@ -78,6 +85,8 @@ pub struct ProxyOptions {
     pub healthz: SocketAddr,
     /// The address for the kubelet's probes.
     pub probes: Option<SocketAddr>,
+    /// How it takes turns with kube-proxy. If `None`, it serves at once, and leaves its Node alone.
+    pub handover: Option<Handover>,
     /// Whether translation stops with the daemon. Otherwise the next daemon adopts it.
     pub teardown: bool,
 }
@@ -111,6 +120,7 @@ impl ProxyOptions {
         let mut options = skep_bpf::Options::new(self.pin_dir(), cgroup);
         options.addresses.clone_from(&self.node_ips);
         options.foreign_pods = true;
+        options.starts_detached = self.handover.is_some();
         options.xdp = self.xdp;
         options.traffic_accounting = self.traffic_accounting;
         options.timeouts = self.conntrack_timeouts;
@@ -157,6 +167,8 @@ async fn serve(
     datapath: &Arc<Datapath>,
     stop: &CancellationToken,
 ) -> Result<()> {
+    let is_stuck = options.handover.is_none() && datapath.phase() != Phase::Serving;
+    ensure!(!is_stuck, "an earlier daemon left this node to kube-proxy: pass --takeover");
     let links = Arc::new(Links::open(datapath, &options.links, &options.node_ips, &[]).await?);
     let tables = Arc::new(ServiceTables::beside(Arc::clone(datapath)));
     metrics::register(options.pin_dir(), Arc::downgrade(&tables), Vec::new());
@@ -181,8 +193,9 @@ async fn serve(
         accounting.start(None, &mut tasks);
     }
     tasks.spawn("links", move |stop| Arc::clone(&links).run(stop));
-    tracing::info!(node = options.name, "serving Services");
+    tracing::info!(node = options.name, phase = ?datapath.phase(), "service proxy started");
     let health = Arc::<ProxyHealth>::default();
+    start_lifecycle(options, client, datapath, &health, &mut tasks, stop);
     let (healthz, shared) = (options.healthz, Arc::clone(&health));
     tasks.spawn("health", move |stop| {
         stop.run_until_cancelled_owned(proxy_health::serve_in_turn(healthz, Arc::clone(&shared)))
@@ -197,6 +210,26 @@ async fn serve(
     tasks.stop().await;
     socket.close().await;
     answered
+}
+
+fn start_lifecycle(
+    options: &ProxyOptions,
+    client: &Client,
+    datapath: &Arc<Datapath>,
+    health: &Arc<ProxyHealth>,
+    tasks: &mut Tasks,
+    stop: &CancellationToken,
+) {
+    let may_serve = options.handover.is_none_or(|it| it.serve != Serve::Never) || datapath.phase() != Phase::Observing;
+    let pods = PodNamespaces::In(options.netns_dir.clone());
+    let takeover = may_serve.then(|| Takeover::start(datapath, pods, client, &options.name, tasks));
+    let Some(handover) = options.handover else { return };
+    health.yield_ports(true);
+    let (datapath, health) = (Arc::clone(datapath), Arc::clone(health));
+    let status = Arc::new(Status::new(client, &options.name, stop));
+    let lifecycle = Lifecycle { handover, datapath, takeover, health, status, unfit: Arc::new(Vec::new) };
+    let (client, name) = (client.clone(), options.name.clone());
+    tasks.spawn("lifecycle", move |stop| lifecycle.clone().run(client.clone(), name.clone(), stop));
 }
 
 /// Excludes headless Services and those of another proxy.
@@ -225,7 +258,12 @@ async fn follow(name: String, client: Client, writer: ServiceLoop, stop: Cancell
 /// Reads the state of the Node.
 fn read(node: &Node) -> NodeState {
     let labels = node.metadata.labels.as_ref();
+    let has = |(key, value): (&str, &str)| labels.and_then(|labels| labels.get(key)).is_some_and(|it| it == value);
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     NodeState {
+        is_switched: has(SWITCH_LABEL),
+        is_serving: has((SERVING_LABEL, "true")),
+        message: conditions.find(|it| it.type_ == PROXY_CONDITION).and_then(|it| it.message.clone()),
         zone: labels.and_then(|labels| labels.get(crate::ZONE)).cloned(),
         eligible: proxy_health::is_eligible(node),
     }
@@ -252,6 +290,7 @@ mod tests {
             netns_dir: PathBuf::from("/run/netns"),
             healthz: ([127, 0, 0, 1], 0).into(),
             probes: None,
+            handover: None,
             teardown: false,
         };
         good().validate().unwrap();
@@ -275,7 +314,7 @@ mod tests {
     fn a_node_that_is_about_to_go_takes_nothing_new() {
         let node = |json| skep_codec::from_value::<Node>(json).unwrap();
         let plain = read(&node(serde_json::json!({"metadata": {"labels": {"topology.kubernetes.io/zone": "a"}}})));
-        assert_eq!(plain, NodeState { zone: Some("a".to_owned()), eligible: true });
+        assert_eq!(plain, NodeState { zone: Some("a".to_owned()), eligible: true, ..NodeState::default() });
         let taint = serde_json::json!({"key": "ToBeDeletedByClusterAutoscaler", "effect": "NoSchedule"});
         assert!(!read(&node(serde_json::json!({"metadata": {}, "spec": {"taints": [taint]}}))).eligible);
         let going = serde_json::json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});

@@ -52,7 +52,10 @@ pub use skep_kubelet::{
     ResourceOptions, SecurityOptions, Signal, Threshold, ThresholdError,
 };
 pub use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation, wireguard_ports};
-pub use skep_network::{ProxyOptions, StubDomain, dns_server_main, is_dns_server, report_ready, stop_dns_server};
+pub use skep_network::{
+    Handover, PROXY_CONDITION, ProxyOptions, ProxyState, SERVING_LABEL, SWITCH_LABEL, Serve, StubDomain,
+    dns_server_main, is_dns_server, report_ready, stand_by, stop_dns_server,
+};
 
 /// Checks whether this host can run a node. Changes nothing.
 ///
@@ -135,6 +138,20 @@ pub async fn run_service_proxy(options: ProxyOptions, client: kube::Client, stop
     preflight::check_kernel_and_user()?;
     let _lock = Lock::acquire(&options.state_dir)?;
     skep_network::run_service_proxy(options, client, stop).await
+}
+
+/// Removes the programs, maps and files of a service proxy, and its state directory if it is empty.
+///
+/// # Errors
+/// The proxy is running, or something cannot be removed.
+pub fn remove_service_proxy(state_dir: &Path, name: &str) -> Result<()> {
+    skep_network::validate_node_name(name)?;
+    let _lock = Lock::acquire(state_dir)?;
+    skep_bpf::detach_all(&skep_bpf::pin_dir(name)).context("detach the datapath")?;
+    skep_cri::remove_tree(&state_dir.join("run")).context("remove the socket")?;
+    std::fs::remove_file(state_dir.join("node.lock")).context("remove the lock file")?;
+    let _ = std::fs::remove_dir(state_dir);
+    Ok(())
 }
 
 /// Runs until `stop`, or until the kubelet has failed or has finished the `shutdown`.

@@ -59,7 +59,6 @@ pub(super) struct Lifecycle {
     pub(super) takeover: Option<Arc<Takeover>>,
     pub(super) health: Arc<ProxyHealth>,
     pub(super) status: Arc<Status>,
-    pub(super) node: watch::Receiver<Option<NodeState>>,
     /// Returns why the node should not take over. Blocks.
     pub(super) unfit: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
 }
@@ -71,11 +70,19 @@ impl Handover {
 }
 
 impl Lifecycle {
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(self, client: Client, name: String, stop: CancellationToken) {
+        let (watching, seen) = node::watch(&client, &name, stop.clone());
+        tokio::join!(watching, stop.run_until_cancelled(self.follow(seen)));
+    }
+
+    async fn follow(&self, mut seen: watch::Receiver<Option<NodeState>>) {
+        if seen.wait_for(Option::is_some).await.is_err() {
+            return;
+        }
         self.health.first_sync().await;
         let mut draining_since = None;
         loop {
-            let node = self.node.borrow_and_update().clone().unwrap_or_default();
+            let node = seen.borrow_and_update().clone().unwrap_or_default();
             // Read once: Serving is final, so it must imply that the step saw the port too.
             let (is_wanted, has_port) = (self.handover.is_wanted(&node), self.health.has_port());
             draining_since =
@@ -94,7 +101,7 @@ impl Lifecycle {
             let is_final = !has_failed && matches!(state, ProxyState::Observing | ProxyState::Serving);
             tokio::select! {
                 () = sleep(if has_failed { RETRY_AFTER } else { INTERVAL }), if !is_final => {}
-                changed = self.node.changed() => if changed.is_err() { return },
+                changed = seen.changed() => if changed.is_err() { return },
             }
         }
     }

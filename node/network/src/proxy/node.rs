@@ -15,6 +15,12 @@ pub(super) struct NodeState {
     pub(super) zone: Option<String>,
     /// Whether load balancers should send new connections to it.
     pub(super) eligible: bool,
+    /// Whether it has the administrator's label.
+    pub(super) is_switched: bool,
+    /// Whether it has the daemon's label.
+    pub(super) is_serving: bool,
+    /// The message of the daemon's condition.
+    pub(super) message: Option<String>,
 }
 
 /// A task that watches the Node with this name until `stop`, and its state, which is `None` until
@@ -43,7 +49,9 @@ pub(super) fn watch(
                     );
                     continue;
                 }
-                Some(Ok(node)) => node.map_or(NodeState { zone: None, eligible: true }, |node| super::read(&node)),
+                Some(Ok(node)) => {
+                    node.map_or(NodeState { eligible: true, ..NodeState::default() }, |node| super::read(&node))
+                }
             };
             sender.send_if_modified(|held| {
                 let changed = held.as_ref() != Some(&now);

@@ -107,6 +107,7 @@ impl Stock {
             "skep",
             CHART,
             "--namespace=kube-system",
+            "--set=mode=service-proxy",
             &format!("--set=server=https://{NODE_IP}:6443"),
         ]);
         read(helm.arg("--kubeconfig").arg(stock.path("admin")).env("HOME", stock.dir.path()))?;
