@@ -50,6 +50,7 @@ mod sockets;
 mod sockets_v6;
 mod sources;
 mod survival;
+mod takeover;
 mod traffic;
 mod udp_peers;
 mod upstream;

@@ -1,0 +1,143 @@
+//! The service proxy beside the rules of kube-proxy. Those lead to pod 1, and Skep's to others.
+
+use std::collections::HashSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::path::PathBuf;
+
+use skep_bpf::{Datapath, Error, LinkSpec, Options, Phase, disable_kube_proxy_rules, has_kube_proxy_rules};
+use skep_netmodel::{Backend, BackendState, Protocol};
+use skep_netns::{
+    NODE, POD_PORT, World, ask, ask_udp, call_at, cluster_ip, datagrams_at, node_port, service, there_and_back,
+    udp_socket,
+};
+use skep_testkit::Netns;
+
+const VIP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 10), 80);
+const NODE_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(NODE), 30_080);
+
+fn nft(netns: &Netns, rules: &str) {
+    assert!(netns.command("nft").unwrap().arg(rules).status().unwrap().success());
+}
+
+fn start_kube_proxy(world: &World) {
+    let rules = format!(
+        "table ip kube-proxy {{
+            chain endpoint {{ meta l4proto {{ tcp, udp }} dnat to {}:{POD_PORT}; }}
+            chain services {{ th dport {{ 80, 30080 }} goto endpoint; }}
+            chain nat-prerouting {{ type nat hook prerouting priority dstnat; jump services; }}
+        }}",
+        world.pods[1].address
+    );
+    nft(&world.node, &rules);
+}
+
+fn restart(world: &mut World) {
+    world.datapath = None;
+    let options = Options { foreign_pods: true, starts_detached: true, ..world.options() };
+    world.datapath = Some(world.node.enter(|| Datapath::open(&options)).unwrap().unwrap());
+    let pods: Vec<_> = world.pods.iter().map(|pod| pod.address.into()).collect();
+    on_node(world, |datapath, _| {
+        datapath.set_node_addresses(&[NODE.into()])?;
+        datapath.sync_foreign_pods(&pods)?;
+        datapath.sync_links(&[LinkSpec {
+            ifindex: nix::net::if_::if_nametoindex("uplink").unwrap(),
+            addresses: vec![NODE.into()],
+            gateway_v6: None,
+            is_veth: true,
+            is_secondary: false,
+            has_containers: false,
+        }])
+    });
+}
+
+fn observing() -> World {
+    let mut world = World::new(3);
+    world.datapath = None;
+    let pins = world.pin_dir();
+    world.node.enter(|| skep_bpf::detach_all(pins)).unwrap().unwrap();
+    restart(&mut world);
+    start_kube_proxy(&world);
+    set_backends(&world, &[Backend { state: BackendState::Terminating, ..world.backends()[1] }, world.backends()[2]]);
+    world
+}
+
+fn set_backends(world: &World, backends: &[Backend]) {
+    let frontends = [cluster_ip(*VIP.ip(), VIP.port()), node_port(NODE_PORT.port())];
+    let both = [Protocol::Tcp, Protocol::Udp].map(|it| service(&it.to_string(), it, &frontends, backends));
+    world.datapath().apply_services(&both).unwrap();
+}
+
+fn on_node<T: Send>(world: &World, call: impl FnOnce(&Datapath, &[PathBuf]) -> Result<T, Error> + Send) -> T {
+    let (datapath, pods) = (world.datapath(), world.pods.iter().map(|pod| pod.netns.path()).collect::<Vec<_>>());
+    world.node.enter(|| call(datapath, &pods)).unwrap().unwrap()
+}
+
+/// Opens flows from pod 0 and from outside to `server`. The result uses them again, and checks the
+/// server of the UDP flows.
+fn open(world: &World, server: &str) -> impl FnMut(&str) + use<> {
+    let both = |from: &Netns, to| (call_at(from, to).unwrap(), datagrams_at(from, 0, to));
+    let mut flows = [both(&world.pods[0].netns, VIP.into()), world.outside(|| both(&world.client, NODE_PORT))];
+    assert_eq!(flows.each_ref().map(|((name, ..), _)| name.as_str()), [server; 2]);
+    let unconnected = udp_socket(&world.pods[0].netns);
+    let mut check = move |server: &str| {
+        for ((.., stream), socket) in &mut flows {
+            there_and_back(stream, 10_000);
+            assert_eq!(ask(socket).unwrap().0, server, "{socket:?}");
+        }
+        assert_eq!(ask_udp(&unconnected, VIP).unwrap().0, server);
+    };
+    check(server);
+    check
+}
+
+#[test]
+fn flows_survive_the_takeover_and_the_way_back() {
+    let mut world = observing();
+    let mut inherited = open(&world, "pod1");
+    assert!(world.datapath().inspect().programs().unwrap().is_empty());
+
+    on_node(&world, |datapath, pods| datapath.serve(pods, &HashSet::new()));
+    assert!(on_node(&world, |_, _| has_kube_proxy_rules(true)));
+    assert!(!on_node(&world, |_, _| disable_kube_proxy_rules().and_then(|()| has_kube_proxy_rules(true))));
+    on_node(&world, Datapath::prune_inherited);
+    let mut own = open(&world, "pod2");
+    inherited("pod1");
+    set_backends(&world, &world.backends()[2..]);
+    on_node(&world, Datapath::prune_inherited);
+    inherited("pod2");
+    drop(inherited);
+    let socket = datagrams_at(&world.pods[0].netns, 0, VIP.into());
+
+    start_kube_proxy(&world);
+    world.datapath().drain().unwrap();
+    restart(&mut world);
+    assert_eq!(world.datapath().phase(), Phase::Draining);
+    let mut returned = open(&world, "pod1");
+    own("pod2");
+    assert_eq!(on_node(&world, Datapath::dependent_flows), 6, "three UDP sockets, and three flows from outside");
+
+    on_node(&world, Datapath::detach);
+    returned("pod1");
+    assert_eq!(ask(&socket).unwrap().0, "pod1");
+    assert!(world.datapath().inspect().programs().unwrap().is_empty());
+}
+
+#[test]
+fn a_sidecar_sees_cluster_ips_and_reaches_their_backends() {
+    let world = observing();
+    let (pod, mut inherited) = (&world.pods[0], open(&world, "pod1"));
+    let meshed = HashSet::from([pod.address.into(), world.pods[2].address.into()]);
+    on_node(&world, |datapath, pods| datapath.serve(pods, &meshed).and_then(|()| disable_kube_proxy_rules()));
+    inherited("pod1");
+    let mut own = open(&world, "pod2");
+    let call = |from: &Netns| call_at(from, VIP.into()).map(|(name, client, _)| (name, client.ip())).unwrap();
+    assert_eq!(call(&pod.netns), ("pod2".to_owned(), pod.address.into()));
+    assert_eq!(call(&world.pods[2].netns), ("pod2".to_owned(), NODE.into()), "a pod reaches itself");
+    own("pod2");
+
+    let redirect = format!("ip daddr {} tcp dport 80 dnat to {}:{POD_PORT}", VIP.ip(), pod.address);
+    nft(&pod.netns, &format!("table ip mesh {{ chain out {{ type nat hook output priority 0; {redirect}; }}; }}"));
+    assert_eq!(call(&pod.netns).0, "pod0");
+    on_node(&world, |datapath, pods| datapath.sync_per_packet_pods(pods, &HashSet::new()));
+    assert_eq!(call(&pod.netns).0, "pod2");
+}
