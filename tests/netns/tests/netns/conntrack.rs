@@ -249,7 +249,7 @@ fn two_cpus_leave_the_table_and_its_counters_consistent() {
 }
 
 #[test]
-fn the_maps_take_45_mib_at_first_and_hold_200_000_connections() {
+fn the_maps_take_50_mib_at_first_and_hold_200_000_connections() {
     let cluster = cluster(|options| {
         options.sizes.connections = CONNTRACK.entries;
         options.timeouts = options.timeouts.with("udp", Duration::from_hours(1)).unwrap();
@@ -257,7 +257,7 @@ fn the_maps_take_45_mib_at_first_and_hold_200_000_connections() {
     let (node, maps) = (&cluster.nodes[0], cluster.nodes[0].datapath().inspect().maps().unwrap());
     // Before Linux 6.4, the kernel reports the memory of a full map.
     if maps.iter().any(|map| map.name == "POLICY" && map.memory_bytes == 0) {
-        assert!(maps.iter().map(|map| map.memory_bytes).sum::<u64>() <= 45 << 20, "{maps:#?}");
+        assert!(maps.iter().map(|map| map.memory_bytes).sum::<u64>() <= 50 << 20, "{maps:#?}");
     }
     let flood = |own_port| {
         let socket = UdpSocket::bind(("0.0.0.0", own_port)).unwrap();

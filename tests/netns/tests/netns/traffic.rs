@@ -78,8 +78,8 @@ fn each_byte_is_counted_once() {
             assert!(meters.check(call_at(&cluster.outside, node_port).unwrap().2).key.client.is_none());
             for (from, to) in [(&cluster.pod(0, 0).netns, vip(family, 80)), (&cluster.outside, node_port)] {
                 let socket = datagrams_at(from, 0, to);
-                // The second datagram has fragments.
-                for len in [7, 4_000] {
+                // The second datagram has fragments, unless they would not fit into the tunnel.
+                for len in [7, if to == node_port && routing == RoutingMode::Vxlan { 700 } else { 4_000 }] {
                     socket.send(&vec![0; len]).unwrap();
                     assert_eq!(socket.recv(&mut [0; 4_000]).unwrap(), len);
                     assert_eq!(meters.read().0, [len as u64; 2], "{socket:?} to {to} on node {place}");
