@@ -19,6 +19,7 @@ mod merge;
 mod object;
 mod output;
 mod policy;
+mod preflight;
 mod preview;
 mod remote;
 mod source;
@@ -118,6 +119,7 @@ async fn answer(args: NetArgs) -> Result<ExitCode> {
 
 async fn dispatch(cx: &Context, noun: &Noun) -> Result<ExitCode> {
     match noun {
+        Noun::Preflight => preflight::run(cx).await,
         Noun::Check(args) => check::run(cx, args).await,
         Noun::Status => tables::status(cx).await,
         Noun::Explain(args) => explain::run(cx, args).await,

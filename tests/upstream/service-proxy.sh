@@ -17,15 +17,7 @@ eventually() { for _ in $(seq 60); do "$@" && return; sleep 1; done; false; }
 set_values() { helm upgrade skep "$CHART" -n kube-system --reset-then-reuse-values --wait --set "$1" >/dev/null; }
 reaches() { kubectl wait node "$1" --timeout=3m --for='jsonpath={.status.conditions[?(@.type=="SkepNetwork")].reason}'="$2"; }
 
-# docs HEADING [NUMBER]: runs a code block of a section.
-docs() {
-    local block
-    block=$(awk -v heading="$1" -v number="${2:-1}" '
-        /^```$/ { inside = 0 } inside { print } /^#+ / && !inside { section = $0 ~ "^#+ " heading }
-        /^```sh$/ && section { inside = ++count == number }' docs/existing-clusters.md)
-    echo "$(date +%T) == $*"
-    eval "${block:?no such block}"
-}
+. tests/upstream/docs.sh
 
 # load LABEL NODE [COMMAND…] tests/upstream/load.py TARGET…
 load() {

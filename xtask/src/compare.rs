@@ -33,6 +33,13 @@ pub(crate) enum Peer {
     /// Run the commands of docs/existing-clusters.md in clusters of upstream's binaries, under
     /// load. Needs root and micromamba.
     Chart,
+    /// Run `skep bench cluster` in such a cluster with kube-proxy, and after Skep has taken over.
+    /// Makes a release build.
+    ChartSpeed {
+        /// The number of Services.
+        #[arg(long, default_value_t = 5_000)]
+        services: u32,
+    },
     /// Record CoreDNS's answers for every record type at every form of name, and compare Skep's
     /// with them, also through glibc, musl and Go. Needs root and micromamba.
     Dns,
@@ -59,6 +66,7 @@ pub(crate) fn run(peer: &Peer) -> Result<()> {
     match peer {
         Peer::Api { rest } => api(rest),
         Peer::Chart => crate::upstream::test_chart(),
+        Peer::ChartSpeed { services } => crate::upstream::measure_chart(*services),
         Peer::Dns => dns(),
         Peer::Clients(args) => clients::run(args),
         Peer::Node { parts } => node::run(&install("kubernetes-node", KUBERNETES, "bin/kubelet")?, parts),

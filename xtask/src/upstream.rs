@@ -63,6 +63,16 @@ pub(crate) fn test_chart() -> Result<()> {
     Ok(())
 }
 
+/// Measures kube-proxy and the chart in a new cluster, which is kept after a failure.
+pub(crate) fn measure_chart(services: u32) -> Result<()> {
+    const NAME: &str = "chart";
+    build::binaries(Profile::Dev, &build::RELEASED)?;
+    start(NAME, 2, &Options { cni: "vxlan".to_owned(), kube_proxy: "nftables".to_owned() }, Profile::Release)?;
+    let out = tempfile::Builder::new().prefix("chart-speed-").tempdir_in(paths::cache())?.keep();
+    shell::run(command("speed.sh", Some(tools::HELM.directory()?))?.arg(NAME).arg(out).arg(services.to_string()))?;
+    shell::run(&mut script(NAME, "down")?)
+}
+
 /// A script with kubectl, skep and the directory `more` on its PATH.
 fn command(file: &str, more: Option<PathBuf>) -> Result<Command> {
     let mut command = Command::new(paths::root().join("tests/upstream").join(file));

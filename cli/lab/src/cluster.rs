@@ -15,18 +15,20 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use http::Method;
 use serde_json::{Value, json};
-use skep_benchmark::{Host, Plot, PlotKind, Results, Turns, World, settings};
+use skep_benchmark::{Host, Plot, PlotKind, Results, Turns, Unit, World, settings};
 use skep_guard::stop_on_signals;
 use skep_lab_args::Cluster;
 
 use self::api::Api;
 use self::objects::{LABEL, ROLLOUT, ROLLOUT_REPLICAS};
-use self::pod::{DIRECT, Job, Target};
+use self::pod::{DIRECT, Job, SERVICE, Target};
 
 const NAMESPACES: &str = "/api/v1/namespaces";
 const PREFIX: &str = "skep-bench-";
 /// The server pods, each with a Service of the same name: on the client's node, and on another.
 const PATHS: [&str; 2] = ["same-node", "other-node"];
+/// The pods of service proxies. Beside kube-proxy, Skep only observes.
+const PROXIES: [&str; 2] = ["kube-proxy-", "skep-network-"];
 /// Reasons of a waiting container that need the user's action.
 const FATAL: [&str; 5] =
     ["ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull", "CrashLoopBackOff", "CreateContainerConfigError"];
@@ -139,6 +141,7 @@ impl Run<'_> {
             plot("new_service", "Time until a new Service answers"),
             plot("changed_endpoint", "Time until a changed endpoint answers"),
             plot("rollout_failures", "Failed connections during a rollout"),
+            plot("proxy_rss", "Anonymous memory of the service proxy"),
         ]);
         Ok(results)
     }
@@ -172,13 +175,35 @@ impl Run<'_> {
             let Cluster { rounds, rate, timeout, .. } = **args;
             let (namespace, seed) = ((*namespace).to_owned(), results.seed);
             let job = Job { namespace, targets: targets.clone(), rollout, rounds, rate, timeout, seed, world };
-            results.add(self.run_client(&format!("client-{services}"), node, &job)?);
+            let mut world = self.run_client(&format!("client-{services}"), node, &job)?;
+            if let Err(error) = self.measure_proxy(node, &mut world) {
+                world.skip("", format!("the proxy's memory: {error:#}"));
+            }
+            results.add(world);
             if self.sizes.last() == Some(&services) {
                 results.end();
             }
             results.write(&args.out.join("results.json"))?;
         }
         Ok(results)
+    }
+
+    /// Adds the memory of the node's service proxy, if that is a pod, from the kubelet's stats.
+    fn measure_proxy(&self, node: &str, world: &mut World) -> Result<()> {
+        let summary = self.api.send(Method::GET, &format!("/api/v1/nodes/{node}/proxy/stats/summary"), None)?;
+        let each = |list: &Value| list.as_array().cloned().unwrap_or_default();
+        let pods = each(&summary["pods"]);
+        let is_named =
+            |pod: &Value, prefix: &str| pod["podRef"]["name"].as_str().is_some_and(|it| it.starts_with(prefix));
+        let Some(pod) = PROXIES.iter().find_map(|prefix| pods.iter().find(|pod| is_named(pod, prefix))) else {
+            return Ok(());
+        };
+        for (metric, field) in [("proxy_rss", "rssBytes"), ("proxy_working_set", "workingSetBytes")] {
+            let bytes: f64 = each(&pod["containers"]).iter().filter_map(|it| it["memory"][field].as_f64()).sum();
+            ensure!(bytes > 0.0, "the kubelet reports no {field}");
+            world.add(SERVICE, metric, Unit::Mebibytes, bytes / f64::from(1 << 20));
+        }
+        Ok(())
     }
 
     fn start_server(&self, path: &str, node: &str) -> Result<Target> {

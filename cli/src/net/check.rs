@@ -18,12 +18,12 @@ use super::{Text, object, table};
 
 /// The characters to encode in a namespace's name.
 const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-');
-const PAGE_LEN: u32 = 1_000;
+pub(super) const PAGE_LEN: u32 = 1_000;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pages of 1,000 objects that `skep net check` reads of one kind. With more, it warns that the
 /// kind was not listed.
 #[doc(alias = "limit")]
-const LIST_PAGES_MAX: usize = 2_000;
+pub(super) const LIST_PAGES_MAX: usize = 2_000;
 /// The Services without backends that one `skep net service get` diagnoses. Others get no cause.
 #[doc(alias = "limit")]
 const DIAGNOSED_SERVICES_MAX: usize = 4;

@@ -12,7 +12,7 @@ use super::{capture, cluster, preview};
 
 /// The subcommands by task.
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Find a problem", &["check", "explain", "status", "verify"]),
+    ("Find a problem", &["check", "explain", "status", "verify", "preflight"]),
     ("Watch traffic", &["flows", "drops", "dns", "traffic", "top", "capture"]),
     ("Look up state", &["service", "backend", "endpoint", "policy", "ct", "node"]),
     ("Follow a change", &["wait", "lag"]),
@@ -24,6 +24,9 @@ const GROUPS: [(&str, &[&str]); 6] = [
 pub(super) enum Noun {
     /// List the Services, Ingresses and policies that cannot work, with cause and remedy.
     Check(super::check::CheckArgs),
+    /// Report whether Skep can take over from kube-proxy, and what would change.
+    #[command(after_help = super::preflight::HELP)]
+    Preflight,
     /// Node overview: counters, and the latency from an endpoint change to the kernel.
     Status,
     /// Services: frontends, stats, Maglev tables, session affinity and history.

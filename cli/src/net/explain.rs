@@ -23,7 +23,7 @@ use super::check::why_no_backend;
 use super::context::{Context, EXIT_PARTIAL};
 use super::output::warn;
 use super::source::Source;
-use super::table::{PADDING_MAX, Text, or_dash};
+use super::table::{Text, WIDTH_MAX, or_dash};
 
 /// Bounds the nodes on a packet's path: those of the client, the frontend and the backend.
 const NODES_MAX: usize = 4;
@@ -233,7 +233,7 @@ fn text(legs: &[Leg]) -> String {
     for (number, Leg { answer, causes }) in legs.iter().enumerate() {
         let node = if answer.node.is_empty() { String::new() } else { format!(", on node {}", answer.node) };
         let _ = writeln!(out, "{} to {}{node}\n", answer.source, answer.destination);
-        let width = answer.steps.iter().map(|step| step.at.chars().count()).max().unwrap_or(0).min(PADDING_MAX);
+        let width = answer.steps.iter().map(|step| step.at.chars().count()).max().unwrap_or(0).min(WIDTH_MAX);
         for step in &answer.steps {
             let _ = writeln!(out, "  {:width$}  {}", step.at, step.decision);
             for entry in &step.entries {

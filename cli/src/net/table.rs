@@ -5,10 +5,7 @@ use std::fmt::Write as _;
 use skep_observe::v1;
 
 /// A longer cell does not widen its column, or one hostile row would pad all others.
-const WIDTH_MAX: usize = 256;
-
-/// The width to which a column is padded. A longer cell only shifts its own line.
-pub(super) const PADDING_MAX: usize = 256;
+pub(super) const WIDTH_MAX: usize = 256;
 
 /// Human-readable output.
 pub(crate) enum Text {
@@ -435,7 +432,7 @@ mod tests {
     #[test]
     fn a_huge_cell_does_not_widen_other_lines() {
         let text = table(&["A", "B"], [vec!["x".repeat(70_000), "y".to_owned()]].into_iter()).render(false);
-        assert_eq!(text.find('B'), Some(PADDING_MAX + 2));
+        assert_eq!(text.find('B'), Some(WIDTH_MAX + 2));
     }
 
     #[test]

@@ -197,6 +197,14 @@ impl Datapath {
         self.inspect().verify_sockets(&self.attach_points.cgroup)
     }
 
+    /// Third-party programs at the hooks of this datapath, as `NAME at HOOK`.
+    ///
+    /// # Errors
+    /// The kernel does not list its programs.
+    pub fn other_programs(&self) -> Result<Vec<String>, Error> {
+        self.inspect().other_programs(&self.attach_points.cgroup)
+    }
+
     /// Reattaches every missing program.
     ///
     /// # Errors

@@ -227,7 +227,9 @@ fn start_lifecycle(
     health.yield_ports(true);
     let (datapath, health) = (Arc::clone(datapath), Arc::clone(health));
     let status = Arc::new(Status::new(client, &options.name, stop));
-    let lifecycle = Lifecycle { handover, datapath, takeover, health, status, unfit: Arc::new(Vec::new) };
+    let examined = Arc::clone(&datapath);
+    let unfit = Arc::new(move || skep_observe::Preflight::unfit(&examined));
+    let lifecycle = Lifecycle { handover, datapath, takeover, health, status, unfit };
     let (client, name) = (client.clone(), options.name.clone());
     tasks.spawn("lifecycle", move |stop| lifecycle.clone().run(client.clone(), name.clone(), stop));
 }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use skep_bpf::{KernelDrops, EndpointRow, Error, Inspector, MapRow, OpenConnections, ProgramRow, RemoteRow};
+use skep_bpf::{EndpointRow, Error, Inspector, KernelDrops, MapRow, OpenConnections, ProgramRow, RemoteRow};
 use skep_netmodel::{BackendState, Hop, RouteSpec};
 use skep_tables::{BackendRow, IdentityEntry, PolicyEntry, ServiceRow};
 

@@ -278,6 +278,15 @@ impl InspectService {
         Ok(differences.collect())
     }
 
+    async fn preflight(&self) -> Result<crate::Preflight, Status> {
+        let datapath = self.datapath()?;
+        let report = tokio::task::spawn_blocking(move || crate::Preflight::observe(&datapath)).await;
+        let report = report.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| failed(&error))?;
+        let report =
+            report.ok_or_else(|| Status::not_found("this node has Skep's pod network: use skep net verify"))?;
+        Ok(crate::Preflight { programming: self.programming.summary(), ..report })
+    }
+
     /// The rows of a noun as JSON.
     pub(crate) async fn get(&self, noun: &str, query: Query) -> Result<String, Status> {
         if noun == "explain" {
@@ -308,6 +317,7 @@ impl InspectService {
                 );
             }
             "traffic" => return Ok(json(&self.traffic(query).await?).unwrap_or_default()),
+            "preflight" => return Ok(json(&self.preflight().await?).unwrap_or_default()),
             "encryption" => return Ok(json(&self.encryption().await?).unwrap_or_default()),
             "connections" => return Ok(json(&self.connections(&query).await?).unwrap_or_default()),
             "verify" => return Ok(json(&self.differences().await?).unwrap_or_default()),

@@ -80,6 +80,25 @@ impl Inspector {
         if self.pins.has_former() || self.config()?.flags & CONFIG_FOREIGN != 0 {
             return Ok(Vec::new());
         }
+        self.others_at_sockets(cgroup)
+    }
+
+    /// Third-party programs at the socket hooks and external interfaces, as `NAME at HOOK`.
+    pub(crate) fn other_programs(&self, cgroup: &Path) -> Result<Vec<String>, Error> {
+        let mut found: Vec<_> = self.others_at_sockets(cgroup)?.into_iter().map(|it| (it.held, it.key)).collect();
+        for (ifindex, (link, hooks)) in self.links_with_programs(0)? {
+            for &(prefix, _, attach_type) in hooks {
+                // The interface may be gone, or have no qdisc for programs yet.
+                let hook = self.hook(&format!("{prefix}{ifindex}"), ifindex, attach_type).unwrap_or_default();
+                found.extend(hook.before.into_iter().chain(hook.after).map(|other| (other, link.clone())));
+            }
+        }
+        let text =
+            |(program, hook): &(String, String)| format!("{} at {hook}", program.split(' ').next().unwrap_or(""));
+        Ok(found.iter().map(text).collect::<std::collections::BTreeSet<_>>().into_iter().collect())
+    }
+
+    fn others_at_sockets(&self, cgroup: &Path) -> Result<Vec<Difference>, Error> {
         let what = || format!("inspect the programs of {}", cgroup.display());
         let dir = File::open(cgroup).context(what)?;
         let mut found = Vec::new();

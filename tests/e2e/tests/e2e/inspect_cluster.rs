@@ -59,7 +59,7 @@ fn nodes_answer_together() -> Result<()> {
         assert!(net(line)?.contains("NODES"), "{line}");
     }
 
-    test.apply("{apiVersion: v1, kind: Node, metadata: {name: silent}}")?;
+    test.apply("apiVersion: v1\nkind: Node\nmetadata: {name: silent}\n")?;
     let output = test.fleet.skep_command(&["net", "service", "get", "echo", "--cluster"]).output();
     test.fleet.kubectl(&["delete", "node", "silent"])?;
     let output = output?;

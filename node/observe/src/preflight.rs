@@ -1,0 +1,199 @@
+//! Whether a service proxy can take its node over from kube-proxy, and what would change there.
+
+use std::io::{Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use skep_abi::CONFIG_FOREIGN;
+use skep_bpf::{Datapath, Error, has_kube_proxy_rules};
+
+use crate::v1;
+
+/// The default port of kube-proxy's `/configz` and `/metrics`.
+const KUBE_PROXY_PORT: u16 = 10_249;
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// A response of kube-proxy that `skep net preflight` reads. The rest is ignored.
+#[doc(alias = "limit")]
+const KUBE_PROXY_BYTES_MAX: usize = 1 << 20;
+
+/// The answer for the noun `preflight`. Findings are pairs of a reason and a message.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Preflight {
+    /// The kernel's release. It has accepted all programs.
+    pub kernel: String,
+    /// Addresses and ports of Services in the tables.
+    pub frontends: usize,
+    /// Time from the arrival of a changed EndpointSlice to its write in the kernel.
+    pub programming: v1::Timing,
+    /// `None` if it does not answer.
+    pub kube_proxy: Option<KubeProxy>,
+    /// Why the node must not take over.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub errors: Vec<(String, String)>,
+    /// What would behave differently.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<(String, String)>,
+}
+
+/// The settings of the node's kube-proxy.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KubeProxy {
+    /// `iptables`, `nftables` or `ipvs`.
+    pub mode: String,
+    /// The shortest time between two syncs, such as `1s`.
+    pub min_sync_period: String,
+    /// The mean duration of its syncs, in the slower address family.
+    pub sync_mean_ms: Option<f64>,
+    masquerade_all: bool,
+    restricts_node_ports: bool,
+}
+
+impl Preflight {
+    /// Examines the node. Blocks. `None` if the datapath is not that of a service proxy.
+    ///
+    /// # Errors
+    /// The maps, the programs or netfilter's rules cannot be read.
+    pub fn observe(datapath: &Datapath) -> Result<Option<Self>, Error> {
+        let (config, frontends) = (datapath.inspect().config()?, datapath.inspect().services_briefly()?);
+        if config.flags & CONFIG_FOREIGN == 0 {
+            return Ok(None);
+        }
+        let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+        let kernel = read("/proc/sys/kernel/osrelease").trim().to_owned();
+        let kube_proxy = ask("/configz").and_then(|it| KubeProxy::decode(&it, &ask("/metrics").unwrap_or_default()));
+        let mut report = Self { kernel, frontends: frontends.len(), kube_proxy, ..Self::default() };
+        let has_legacy_nat =
+            ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"].map(read).concat().contains("nat");
+        report.judge_kube_proxy(has_kube_proxy_rules(true)? || has_kube_proxy_rules(false)?, has_legacy_nat);
+
+        let (first, last) = (config.node_port_min, config.node_port_max);
+        if let Some(it) = frontends.iter().find(|it| it.address.is_unspecified() && !(first..=last).contains(&it.port))
+        {
+            let message = format!("Skep serves only the node ports {first}-{last}, and {} has {}", it.name, it.port);
+            report.errors.push(finding("NodePortRange", &message));
+        }
+        if datapath.inspect().keys(skep_abi::LINKS.name)?.is_empty() {
+            report
+                .errors
+                .push(finding("NoInterface", "node ports would be closed: name an interface with --interface"));
+        }
+        for program in datapath.other_programs()? {
+            let message = format!("eBPF program {program} shares a hook with Skep; it must not translate Services");
+            report.warnings.push(finding("OtherProgram", &message));
+        }
+        Ok(Some(report))
+    }
+
+    /// The messages of the errors, or of the failure to look for them. Blocks.
+    pub fn unfit(datapath: &Datapath) -> Vec<String> {
+        match Self::observe(datapath) {
+            Ok(report) => report.into_iter().flat_map(|it| it.errors).map(|(_, message)| message).collect(),
+            Err(error) => vec![error.to_string()],
+        }
+    }
+
+    /// `has_rules` is whether nftables has kube-proxy's rules.
+    fn judge_kube_proxy(&mut self, has_rules: bool, has_legacy_nat: bool) {
+        let Some(proxy) = &self.kube_proxy else {
+            let message =
+                "kube-proxy does not answer at 127.0.0.1:10249; check that it uses neither IPVS nor iptables-legacy";
+            return self.warnings.extend((has_rules || has_legacy_nat).then(|| finding("KubeProxyUnknown", message)));
+        };
+        let is_legacy = proxy.mode == "iptables" && !has_rules && has_legacy_nat;
+        if is_legacy || proxy.mode == "ipvs" {
+            let mode = if is_legacy { "iptables-legacy" } else { "IPVS" };
+            let message = format!("Skep cannot disable the rules of {mode}: switch kube-proxy to mode nftables first");
+            self.errors.push(finding("KubeProxyMode", &message));
+        }
+        if proxy.masquerade_all {
+            let message =
+                "kube-proxy has masqueradeAll; with Skep, backends and their policies see the client's address";
+            self.warnings.push(finding("MasqueradeAll", message));
+        }
+        if proxy.restricts_node_ports {
+            let message = "kube-proxy limits the addresses of node ports; Skep opens them on all addresses of its interfaces, and on localhost";
+            self.warnings.push(finding("NodePortAddresses", message));
+        }
+    }
+}
+
+impl KubeProxy {
+    /// The case and the places of the settings differ between versions.
+    fn decode(configz: &str, metrics: &str) -> Option<Self> {
+        let all: Value = serde_json::from_str(&configz.to_lowercase()).ok()?;
+        let config = all.get("kubeproxy.config.k8s.io")?;
+        let mode = config["mode"].as_str().filter(|mode| !mode.is_empty()).unwrap_or("iptables");
+        let setting = |name: &str| {
+            [config, &config["linux"], &config[mode]]
+                .into_iter()
+                .find_map(|it| it.get(name))
+                .cloned()
+                .unwrap_or_default()
+        };
+        let series = |suffix: &'static str| {
+            let lines =
+                metrics.lines().filter_map(|it| it.strip_prefix("kubeproxy_sync_proxy_rules_duration_seconds_"));
+            lines.filter_map(move |line| line.strip_prefix(suffix)?.rsplit(' ').next()?.parse::<f64>().ok())
+        };
+        let means = series("sum").zip(series("count")).map(|(sum, count)| 1e3 * sum / count);
+        let addresses: Vec<String> = serde_json::from_value(setting("nodeportaddresses")).unwrap_or_default();
+        let is_limited =
+            if addresses.is_empty() { mode == "nftables" } else { addresses.iter().any(|it| !it.ends_with("/0")) };
+        Some(Self {
+            mode: mode.to_owned(),
+            min_sync_period: setting("minsyncperiod").as_str().unwrap_or_default().to_owned(),
+            sync_mean_ms: means.filter(|mean| mean.is_finite()).reduce(f64::max),
+            masquerade_all: setting("masqueradeall") == true,
+            restricts_node_ports: is_limited || (mode == "iptables" && setting("localhostnodeports") == false),
+        })
+    }
+}
+
+fn finding(reason: &str, message: &str) -> (String, String) {
+    (reason.to_owned(), message.to_owned())
+}
+
+/// The body of kube-proxy's response.
+fn ask(path: &str) -> Option<String> {
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, KUBE_PROXY_PORT));
+    let (mut stream, began) = (TcpStream::connect_timeout(&address, TIMEOUT).ok()?, Instant::now());
+    stream.set_read_timeout(Some(TIMEOUT)).ok()?;
+    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).ok()?;
+    let (mut response, mut buffer) = (Vec::new(), [0; 8_192]);
+    while response.len() < KUBE_PROXY_BYTES_MAX
+        && began.elapsed() < TIMEOUT
+        && let Ok(len @ 1..) = stream.read(&mut buffer)
+    {
+        response.extend_from_slice(&buffer[..len]);
+    }
+    Some(String::from_utf8_lossy(&response).split_once("\r\n\r\n")?.1.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kube_proxys_settings_decide() {
+        for (config, has_rules, expected) in [
+            (r#"{"Mode": ""}"#, true, "/"),
+            (r#"{"Mode": ""}"#, false, "KubeProxyMode/"),
+            (r#"{"Mode": "ipvs", "Linux": {"MasqueradeAll": true}}"#, true, "KubeProxyMode/MasqueradeAll"),
+            (r#"{"mode": "iptables", "iptables": {"masqueradeAll": true}}"#, true, "/MasqueradeAll"),
+            (r#"{"Mode": "nftables"}"#, false, "/NodePortAddresses"),
+            (r#"{"Mode": "nftables", "NodePortAddresses": ["0.0.0.0/0"]}"#, true, "/"),
+            ("not JSON", true, "/KubeProxyUnknown"),
+        ] {
+            let kube_proxy = KubeProxy::decode(&format!(r#"{{"kubeproxy.config.k8s.io": {config}}}"#), "");
+            let mut report = Preflight { kube_proxy, ..Preflight::default() };
+            report.judge_kube_proxy(has_rules, true);
+            let reasons =
+                [report.errors, report.warnings].map(|all| all.into_iter().map(|it| it.0).collect::<String>());
+            assert_eq!(reasons.join("/"), expected, "{config}");
+        }
+    }
+}
