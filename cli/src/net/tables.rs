@@ -46,9 +46,8 @@ impl Row for v1::Identity {
     const GREATEST: &[&str] = &["enforced"];
 }
 
-impl Row for v1::Counter {
-    const SUMMED: &[&str] = &["packets", "bytes"];
-}
+// A sum would hide which node drops.
+impl Row for v1::Counter {}
 
 impl Row for v1::Map {
     const LOCAL: &[&str] = &["id"];
