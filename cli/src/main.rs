@@ -109,6 +109,13 @@ enum Verb {
     /// Print all commands and flags as Markdown, or write man pages.
     #[command(hide = true)]
     Manual(manual::Args),
+    /// Relay stdin and stdout to a node's socket, for `skep net` through pods/exec.
+    #[command(hide = true)]
+    DialStdio {
+        /// The node's socket.
+        #[arg(long, env = "SKEP_SOCKET")]
+        socket: std::path::PathBuf,
+    },
 }
 
 fn main() -> ExitCode {
@@ -159,6 +166,11 @@ fn run(verb: Verb) -> anyhow::Result<ExitCode> {
         Verb::Kubeconfig(args) => certificate::run_kubeconfig(&args),
         Verb::Store(args) => store::run(args),
         Verb::Net(args) => net::run(args),
+        // One write, because the client shows only the first.
+        Verb::DialStdio { socket } => net::dial_stdio(&socket).or_else(|error| {
+            std::io::Write::write_all(&mut std::io::stderr(), format!("{error:#}\n").as_bytes())?;
+            Ok(ExitCode::FAILURE)
+        }),
         Verb::Ingress(args) => ingress::run(&args),
         Verb::Logs(args) => logs::run(&args),
         Verb::Scheduler(args) => scheduler::run(&args),

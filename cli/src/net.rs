@@ -3,6 +3,7 @@
 mod archive;
 mod bugreport;
 mod capture;
+mod chart;
 mod check;
 mod cluster;
 mod command;
@@ -39,6 +40,7 @@ use self::command::Noun;
 use self::context::{Context, Place};
 use self::filter::Filter;
 
+pub(crate) use self::chart::dial_stdio;
 pub(crate) use self::output::{Format, Printer};
 pub(crate) use self::preview::read as read_objects;
 pub(crate) use self::table::{Text, table};
@@ -128,6 +130,9 @@ async fn dispatch(cx: &Context, noun: &Noun) -> Result<ExitCode> {
         Noun::Traffic(args) => traffic::run(cx, args).await,
         Noun::Drops => tables::drops(cx).await,
         Noun::Top(args) => top::run(cx, args).await,
+        Noun::Capture(_) if cx.is_remote() && cx.names_node() => anyhow::bail!(
+            "--node cannot capture packets: run this command on the node, e.g. through ssh or kubectl exec"
+        ),
         Noun::Capture(args) => capture::run(&cx.source().await?, cx.out.filter(), args).await,
         Noun::Service(verb) => tables::service(cx, verb).await,
         Noun::Backend(verb) => tables::lookup(cx, "backend", verb.target(), find::backends, table::backends).await,

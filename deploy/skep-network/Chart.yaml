@@ -4,3 +4,4 @@ description: Skep's eBPF network in an existing Kubernetes cluster, as an observ
 type: application
 version: 0.2.0
 appVersion: 0.2.0
+kubeVersion: ">=1.30.0-0"

@@ -43,7 +43,7 @@ pub(super) async fn run(cx: &Context, file: Option<&Path>) -> Result<ExitCode> {
         if cx.is_cluster() {
             source.json("config", &[]).await?;
         }
-        files(source).await
+        files(source, cx.is_remote()).await
     };
     let mut answers = pin!(ask(&nodes, &read));
     while let Some((node, files)) = answers.next().await {
@@ -71,7 +71,7 @@ fn directory(node: &str) -> String {
 }
 
 /// The names and contents of a node's files: JSON for each noun, and failures in `errors.txt`.
-async fn files(source: &Source) -> Result<Vec<(String, String)>> {
+async fn files(source: &Source, is_remote: bool) -> Result<Vec<(String, String)>> {
     let (mut files, mut errors) = (Vec::new(), String::new());
     let mut add = |name: &str, answer: Result<String>| match answer {
         Ok(json) => files.push((format!("{name}.json"), json)),
@@ -89,7 +89,7 @@ async fn files(source: &Source) -> Result<Vec<(String, String)>> {
     let flows = async { anyhow::Ok(serde_json::to_string(&history(source.watch_flows(wanted).await?).await?)?) };
     add("flows", flows.await);
     let mut about = format!("skep {}\n", env!("CARGO_PKG_VERSION"));
-    if matches!(source, Source::Daemon(_) | Source::Pins(_)) {
+    if !is_remote && matches!(source, Source::Daemon(_) | Source::Pins(_)) {
         let system = nix::sys::utsname::uname().context("read the kernel's release")?;
         about += &format!("Linux {} {}\n", system.release().display(), system.version().display());
     }

@@ -103,8 +103,12 @@ pub(super) async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Res
 pub(super) async fn send<T: DeserializeOwned>(client: &Client, request: http::Request<Vec<u8>>) -> Result<T> {
     let answer = tokio::time::timeout(REQUEST_TIMEOUT, client.request(request)).await;
     answer.context("the API server is not responding")?.map_err(|error| match error {
-        kube::Error::Api(status) if status.message.contains("could not find the requested resource") => {
-            anyhow!("the API server has no network stream: it must be a Skep server newer than 0.2")
+        kube::Error::Api(status)
+            if ["could not find the requested resource", "page not found", "\"paths\""]
+                .iter()
+                .any(|text| status.message.contains(text)) =>
+        {
+            anyhow!("the API server has no network stream: this command requires a Skep server newer than 0.2")
         }
         kube::Error::Api(status) => anyhow!(status.message),
         error => anyhow!(error).context("ask the API server"),

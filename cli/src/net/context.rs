@@ -79,6 +79,7 @@ pub(super) struct Context {
     pub(super) argument_namespace: OnceCell<String>,
     /// The nodes of `--from`.
     archive: Vec<(String, Source)>,
+    chart: super::chart::Chart,
     place: Place,
     client: OnceCell<Client>,
     chosen: tokio::sync::OnceCell<Source>,
@@ -100,6 +101,7 @@ impl Context {
             out,
             target: None,
             selects_nodes: false,
+            chart: super::chart::Chart::default(),
             archive: Vec::new(),
             argument_namespace: OnceCell::new(),
             place,
@@ -193,6 +195,11 @@ impl Context {
         self.place.cluster
     }
 
+    /// Whether nodes are reached through the API server.
+    pub(super) fn is_remote(&self) -> bool {
+        !self.is_archive() && (self.place.cluster || self.place.node.is_some())
+    }
+
     /// Whether the user chose a node.
     pub(super) fn names_node(&self) -> bool {
         self.names_node
@@ -223,6 +230,12 @@ impl Context {
             let found = self.archive.iter().find(|(node, _)| node == name).map(|(_, source)| source.clone());
             return found.with_context(|| format!("the archive has no node {name}: `skep net status` lists its nodes"));
         }
+        let mut daemons = self.chart.nodes(&self.client()?).await?;
+        if !daemons.is_empty() {
+            return daemons
+                .remove(name)
+                .with_context(|| format!("node {name} has no pod of the DaemonSet skep-network"));
+        }
         Ok(Source::Remote(RemoteNode::new(self.client()?, name, self.tenant(name).await?)))
     }
 
@@ -232,8 +245,16 @@ impl Context {
             return Ok(self.archive.clone());
         }
         let client = self.client()?;
-        let tenant = self.tenant("").await?;
         let selector = self.selector().filter(|_| self.selects_nodes);
+        let mut daemons = self.chart.nodes(&client).await?;
+        if !daemons.is_empty() {
+            if selector.is_some() {
+                let selected = remote::node_names(&client, selector).await?;
+                daemons.retain(|name, _| selected.contains(name));
+            }
+            return Ok(daemons.into_iter().collect());
+        }
+        let tenant = self.tenant("").await?;
         let names = match (&tenant, selector) {
             (Some(namespace), None) => super::tenant::node_names(&client, namespace).await?,
             _ => remote::node_names(&client, selector).await?,

@@ -108,6 +108,11 @@ impl RemoteNode {
         loop {
             match self.client.request_stream(self.request(noun, query)?).await {
                 Err(kube::Error::Api(status)) if status.code == 429 && retries > 0 => retries -= 1,
+                Err(kube::Error::Api(status)) if status.code == 404 && status.message.contains("page not found") => {
+                    anyhow::bail!(
+                        "the node does not run Skep: install the chart skep-network, or get access to its pods"
+                    );
+                }
                 answer => return Ok(answer?),
             }
             tokio::time::sleep(Duration::from_secs(1)).await;

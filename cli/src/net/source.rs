@@ -186,7 +186,11 @@ impl Source {
 
 /// The node's error message.
 fn node_error(status: tonic::Status) -> anyhow::Error {
-    anyhow::anyhow!("error from node: {}", status.message())
+    // Only transport errors have a source.
+    match std::iter::successors(std::error::Error::source(&status), |error| error.source()).last() {
+        Some(cause) => anyhow::anyhow!("no connection to the node: {cause}"),
+        None => anyhow::anyhow!("error from node: {}", status.message()),
+    }
 }
 
 /// Whether the daemon responds, i.e. is neither stopped nor frozen.

@@ -46,8 +46,9 @@ pub(super) fn path(namespace: &str) -> String {
 /// The nodes that have pods of the namespace.
 pub(super) async fn node_names(client: &Client, namespace: &str) -> Result<Vec<String>> {
     let names = answered(client.request(http::Request::get(path(namespace)).body(Vec::new())?)).await;
-    let names: Vec<String> =
-        names.with_context(|| format!("cannot inspect namespace {namespace} (choose another with -n)"))?;
+    let names: Vec<String> = names.with_context(|| {
+        format!("cannot inspect namespace {namespace} (see -n; the chart skep-network requires pods/exec)")
+    })?;
     ensure!(!names.is_empty(), "no node to ask: namespace {namespace} has no scheduled pods");
     Ok(names)
 }

@@ -114,7 +114,16 @@ impl Stock {
         stock.apply(&format!("apiVersion: v1\nkind: Node\nmetadata: {{name: {NODE}}}\n"))?;
         // The proxy uses the service account of its DaemonSet, with that role's permissions.
         fs::copy(stock.path("admin"), stock.path("proxy"))?;
-        let token = stock.kubectl(&["-n", "kube-system", "create", "token", "skep-network"])?;
+        let token = stock.kubectl(&[
+            "-n",
+            "kube-system",
+            "create",
+            "token",
+            "skep-network",
+            "--bound-object-kind=Node",
+            "--bound-object-name",
+            NODE,
+        ])?;
         let config = |args: &[&str]| {
             let file = stock.path("proxy");
             read(Command::new(kubectl()?).arg("--kubeconfig").arg(file).arg("config").args(args))
