@@ -57,7 +57,7 @@ pub(super) async fn run(cx: &Context) -> Result<ExitCode> {
     let nodes = observe_nodes(cx, &client, &mut findings).await?;
     let mut sandboxes = HashSet::new();
     visit(&client, |it: RuntimeClass| {
-        sandboxes.extend(ServiceTranslation::of_handler(&it.handler).map(|_| it.name_any()))
+        sandboxes.extend(ServiceTranslation::of_handler(&it.handler).map(|_| it.name_any()));
     })
     .await?;
     visit(&client, |service: Service| findings.check_service(&service)).await?;

@@ -57,7 +57,7 @@ pub struct Selection<'a> {
     pub map: &'a str,
     /// `NAMESPACE/NAME[:PORT]`, or empty for all.
     pub service: &'a str,
-    /// As for [`has_words`].
+    /// Words that must each be part of a field's text or name, in any case.
     pub search: &'a str,
     /// Matching entries to skip.
     pub offset: usize,
@@ -107,28 +107,32 @@ type Test = Box<dyn Fn(&[u8]) -> bool>;
 pub fn browse(maps: &dyn RawMaps, wanted: &Selection<'_>) -> Result<Page, NotListed> {
     let (fields, names) = (maps.fields(wanted.map)?, Names::read(maps)?);
     let is_selected = select(maps, &names, wanted)?;
-    let values = |entry: &[u8]| fields.iter().map(|field| field.text(entry)).collect::<Vec<_>>();
-    let names = |entry: &[u8]| fields.iter().map(|field| names.of(wanted.map, field, entry)).collect::<Vec<_>>();
-    let is_found = |entry: &[u8]| {
-        let texts = fields.iter().zip(values(entry)).filter(|(field, _)| field.name != "seal");
-        has_words(&texts.map(|(_, text)| text).chain(names(entry)).collect::<Vec<_>>(), wanted.search)
+    let words: Vec<_> = wanted.search.split_whitespace().map(str::to_lowercase).collect();
+    // Most fields repeat from one entry to the next, so each keeps its last bytes and their matches.
+    let searched = fields.iter().filter(|field| !matches!(field.noun(), "pad" | "seal"));
+    let mut last: Vec<_> = searched.map(|field| (field, Vec::<u8>::new(), vec![false; words.len()])).collect();
+    let mut is_found = |entry: &[u8]| {
+        for (field, bytes, matches) in &mut last {
+            if bytes.as_slice() != field.bytes(entry) {
+                field.bytes(entry).clone_into(bytes);
+                let mut text = field.text(entry) + " " + &names.of(wanted.map, field, entry);
+                text.make_ascii_lowercase();
+                matches.iter_mut().zip(&words).for_each(|(has, word)| *has = text.contains(word));
+            }
+        }
+        (0..words.len()).all(|word| last.iter().any(|(.., matches)| matches[word]))
     };
     let (mut entries, mut matched) = (Vec::new(), 0);
     let omitted = maps.visit(wanted.map, &mut |entry| {
         if is_selected(entry) && (wanted.search.is_empty() || is_found(entry)) {
             if matched >= wanted.offset && entries.len() < PAGE_ENTRIES_MAX {
-                entries.push(PageEntry { hex: copy::encode(entry), values: values(entry), names: names(entry) });
+                let (values, names) = fields.iter().map(|it| (it.text(entry), names.of(wanted.map, it, entry))).unzip();
+                entries.push(PageEntry { hex: copy::encode(entry), values, names });
             }
             matched += 1;
         }
     })?;
     Ok(Page { fields, entries, matched, omitted })
-}
-
-/// Whether each word of `search` is part of one of the texts, in any case.
-pub fn has_words(texts: &[String], search: &str) -> bool {
-    let text = texts.join(" ").to_lowercase();
-    search.to_lowercase().split_whitespace().all(|word| text.contains(word))
 }
 
 fn select(maps: &dyn RawMaps, names: &Names, wanted: &Selection<'_>) -> Result<Test, NotListed> {

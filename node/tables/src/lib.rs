@@ -31,7 +31,7 @@ mod tables;
 mod verify;
 
 pub use balancing::{decode_algorithm, decode_row};
-pub use browse::{MapCopies, NotListed, PAGE_ENTRIES_MAX, Page, PageEntry, RawMaps, Selection, browse, has_words};
+pub use browse::{MapCopies, NotListed, PAGE_ENTRIES_MAX, Page, PageEntry, RawMaps, Selection, browse};
 pub use decode::{BackendRow, ServiceRow, decode_frontends, decode_services};
 pub use field::{Field, FieldKind};
 pub use plan::{Full, Plan};

@@ -1,7 +1,7 @@
 //! The screens that are open, and what each key does to them.
 
 use ratatui::crossterm::event::KeyCode;
-use skep_tables::{Field, PAGE_ENTRIES_MAX, PageEntry, has_words};
+use skep_tables::{Field, PAGE_ENTRIES_MAX, PageEntry};
 
 use super::load::By;
 
@@ -224,6 +224,12 @@ impl Screen {
         let by_text = |a: &Row, b: &Row| a.cells.get(column).cmp(&b.cells.get(column));
         self.sheet.rows.sort_by(|a, b| number(b).total_cmp(&number(a)).then_with(|| by_text(a, b)));
     }
+}
+
+/// Whether each word of `search` is part of one of the texts, in any case.
+fn has_words(texts: &[String], search: &str) -> bool {
+    let text = texts.join(" ").to_lowercase();
+    search.to_lowercase().split_whitespace().all(|word| text.contains(word))
 }
 
 #[cfg(test)]
