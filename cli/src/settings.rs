@@ -344,6 +344,10 @@ pub(crate) struct Node {
     /// Routing mode for pods on other nodes: native (direct routes) or vxlan (tunnel).
     #[arg(long, default_value_t = skep_noded::RoutingMode::Native)]
     routing: skep_noded::RoutingMode,
+    /// The UDP port of the VXLAN tunnel. It must be the same on all nodes.
+    #[arg(long, default_value_t = skep_noded::TUNNEL_PORT, value_name = "PORT",
+        value_parser = clap::value_parser!(u16).range(1..))]
+    tunnel_port: u16,
     /// Encryption of pods' traffic between nodes: none, wireguard, or wireguard-permissive, which
     /// also talks to nodes without it, to turn it on in a running cluster.
     #[arg(long, default_value_t = skep_noded::Encryption::None, value_name = "MODE")]
@@ -594,6 +598,7 @@ impl Node {
             host_paths: self.host_paths,
             routing: self.routing,
             encryption: self.encryption,
+            tunnel_port: self.tunnel_port,
             failsafe_ports: self.failsafe_ports.clone(),
             flow_export: FlowExport {
                 file: self.flow_export_file.clone(),

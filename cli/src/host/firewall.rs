@@ -11,7 +11,7 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context as _, Result};
 use skep_cni::{HOST_PREFIX, OVERLAY};
 use skep_httproute::PROXY_PORTS;
-use skep_noded::{Encryption, RoutingMode, TUNNEL_PORT, wireguard_ports};
+use skep_noded::{Encryption, RoutingMode, wireguard_ports};
 
 use super::plan::{Consent, Plan};
 use super::{Machine, Record, if_found, lock, output, remove, write};
@@ -162,7 +162,7 @@ impl Needs {
             needs.ports.push(Ports { last: *PROXY_PORTS.end(), ..Ports::tcp(*PROXY_PORTS.start()) });
             needs.interfaces.push(format!("{HOST_PREFIX}+"));
             if node.options.routing == RoutingMode::Vxlan && node.options.encryption != Encryption::Required {
-                needs.ports.push(Ports::udp(TUNNEL_PORT));
+                needs.ports.push(Ports::udp(node.options.tunnel_port));
             }
             needs.interfaces.extend(node.options.network().has_tunnel().then(|| OVERLAY.to_owned()));
             if node.options.encryption != Encryption::None {

@@ -45,6 +45,9 @@ pub(super) struct ServiceProxy {
     /// Run the chart's pre-delete hook.
     #[arg(long, requires = "only", hide = true)]
     uninstall_chart: bool,
+    /// Run the chart's controller, which creates the CRDs and assigns load balancer addresses.
+    #[arg(long, requires = "only", hide = true)]
+    controller: bool,
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
@@ -80,6 +83,9 @@ pub(super) async fn run(args: &super::Args) -> Result<()> {
         tracing::info!("stopping");
         stopping.cancel();
     });
+    if args.proxy.controller {
+        return skep_server::run_network_controller(client(args)?, args.name()?, stop).await;
+    }
     if args.proxy.remove {
         return remove(args, stop).await;
     }

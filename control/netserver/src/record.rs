@@ -13,12 +13,10 @@ use prost::Message as _;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use skep_apiserver::{FeedSource, ObjectChange};
-use skep_netmodel::{
-    ClusterNetworkPolicy, NODE_POLICY_PREFIX, ObjectName, PolicyScope, WIREGUARD_KEYS, WIREGUARD_POD_RANGES,
-};
+use skep_netmodel::{ClusterNetworkPolicy, NODE_POLICY_PREFIX, ObjectName, PolicyScope};
 use skep_netstream::report::HistoryEntry;
 use skep_netstream::v1::Entry;
-use skep_netstream::{NODE_FEATURE, Streamed, hash, host_ports};
+use skep_netstream::{NODE_FEATURE, PEER_ADDRESSES_MAX, Streamed, hash, host_ports, peer_addresses, set_pod_ranges};
 
 use crate::cluster_policies::NodePeer;
 use crate::history;
@@ -28,11 +26,6 @@ use crate::progress::NodeRecord;
 use crate::services::SliceRecord;
 
 pub(crate) type Labels = BTreeMap<String, String>;
-
-/// The addresses in a Node's status that a `nodes` peer matches. Further ones are ignored, so that
-/// no node can make a policy exceed its limits.
-#[doc(alias = "limit")]
-const PEER_ADDRESSES_MAX: usize = 16;
 
 const fn source(group: &'static str, version: &'static str, resource: &'static str) -> FeedSource {
     FeedSource { group, version, resource, prefix: "" }
@@ -156,12 +149,8 @@ fn parse<T: DeserializeOwned>(json: Option<&Bytes>) -> Option<T> {
 }
 
 fn node(mut node: Node, settings: &Settings) -> Option<(Encoded, (NodeRecord, NodePeer))> {
-    let annotations = node.annotations_mut();
-    annotations.remove(WIREGUARD_POD_RANGES);
-    if WIREGUARD_KEYS.iter().any(|slot| annotations.contains_key(*slot)) {
-        let ranges: Vec<String> = settings.pod_ranges.iter().map(ToString::to_string).collect();
-        annotations.insert(WIREGUARD_POD_RANGES.to_owned(), ranges.join(","));
-    }
+    set_pod_ranges(&mut node, &settings.pod_ranges);
+    let addresses = peer_addresses(&node);
     let entry = Encoded::of(&node.entry())?;
     let status = node.status.unwrap_or_default();
     let record = NodeRecord {
@@ -169,9 +158,7 @@ fn node(mut node: Node, settings: &Settings) -> Option<(Encoded, (NodeRecord, No
         has_feature: status.declared_features.iter().flatten().any(|feature| feature == NODE_FEATURE),
         is_skep: status.node_info.is_some_and(|info| info.kubelet_version.contains("+skep")),
     };
-    let addresses =
-        status.addresses.into_iter().flatten().filter_map(|one| one.address.parse().ok()).take(PEER_ADDRESSES_MAX);
-    Some((entry, (record, (node.metadata.labels.unwrap_or_default(), addresses.collect()))))
+    Some((entry, (record, (node.metadata.labels.unwrap_or_default(), addresses))))
 }
 
 fn service(service: Service) -> Option<(Encoded, Labels)> {

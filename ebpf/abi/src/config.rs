@@ -75,7 +75,10 @@ pub struct Config {
     /// The same for IPv6.
     pub node_v6: Ip,
     /// The smallest MTU in `ROUTE_MTU`; 0 if there is none. Only larger packets are looked up.
-    pub route_mtu_min: u32,
+    pub route_mtu_min: u16,
+    /// The tunnel's UDP port, host order; 0 for [`crate::TUNNEL_PORT`], because older programs read
+    /// these bytes as a part of `route_mtu_min`.
+    pub tunnel_port: u16,
     /// Rows of `CONNTRACK`.
     pub ct_rows: u32,
     /// Idle timeouts of connections.

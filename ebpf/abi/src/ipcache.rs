@@ -9,7 +9,7 @@ pub const REMOTE_NODE: u32 = 1 << 1;
 /// Flag of [`Remote::flags`]: the prefix is reached through the tunnel.
 pub const REMOTE_TUNNEL: u32 = 1 << 2;
 
-/// UDP port of the tunnel: the Linux default for VXLAN.
+/// Default UDP port of the tunnel: the Linux default for VXLAN.
 pub const TUNNEL_PORT: u16 = 8472;
 /// Source and destination MAC address of encapsulated packets. The receiver ignores them.
 pub const TUNNEL_MAC: crate::Mac = [0x0a, 0x76, 0, 0, 0, 1];

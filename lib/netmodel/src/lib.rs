@@ -56,6 +56,7 @@ pub use model::{Change, Model, Outcome};
 pub use name::{ObjectName, PortName};
 pub use node::{NodeSpec, Nodes};
 pub use observed::{Connection, Observed, Owner, dns_server_pod};
+pub use policy::failsafe::Failsafe;
 pub use policy::{
     AUDIT, Action, Block, ClusterNetworkPolicy, ClusterPolicySpec, Direction, Enforcement, HAS_POLICIES,
     NODE_POLICY_PREFIX, ON_OTHER_NODE, PeerIds, PodGroup, PolicyDelta, PolicyModel, PolicyScope, PolicyState, Ports,

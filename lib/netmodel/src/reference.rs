@@ -80,7 +80,9 @@ pub fn allowed_at_node(
     let other = if direction == Direction::Ingress { from } else { to };
     let policies = cluster.cluster_policies.iter().filter(|policy| policy.has_subject_node(labels));
     let tier = |name| tier(cluster, policies.clone(), (name, direction), [other, to], target);
-    let mut failsafe = failsafe(direction, policies.clone().flat_map(|policy| policy.spec.failsafe.iter().copied()));
+    let defaults = crate::Failsafe::default();
+    let mut failsafe =
+        failsafe(direction, &defaults, policies.clone().flat_map(|policy| policy.spec.failsafe.iter().copied()));
     failsafe.any(|ports| Some(ports.proto) == proto_number(Some(target.protocol)) && ports.port == target.port)
         || tier("Admin").or_else(|| tier("Baseline")).unwrap_or(true)
 }

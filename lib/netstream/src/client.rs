@@ -112,7 +112,7 @@ impl Client {
             self.0.is_unsupported.store(true, Ordering::Relaxed);
             let watching = async {
                 loop {
-                    fallback::watch(api, replica).await;
+                    fallback::watch(api, replica, &[], false).await;
                 }
             };
             tokio::select! {

@@ -1,65 +1,238 @@
-//! Fills a replica from plain watches, for a server of Skep 0.2 or earlier.
+//! Fills a replica from plain watches, for an API server without the network stream (ADR 351).
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
+use std::net::IpAddr;
+use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::{BoxStream, select_all};
+use ipnet::IpNet;
+use k8s_openapi::ClusterResourceScope;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
+use kube::api::ObjectMeta;
 use kube::runtime::watcher::{Config, Event};
+use kube::{Resource, ResourceExt as _};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use skep_netmodel::{ClusterNetworkPolicy, ObjectName};
 
-use crate::object::Streamed;
+use crate::entry::Key;
+use crate::object::{Streamed, namespace_value, peer_addresses, set_pod_ranges};
 use crate::replica::Replica;
-use crate::v1::Entry;
+use crate::v1::{Entry, Kind};
+
+type Labels = BTreeMap<String, String>;
+
+/// An object whose entry depends on other objects, or any other object's entry.
+enum Object {
+    Namespace(String, Labels),
+    Node(Box<Node>),
+    ClusterPolicy(Box<ClusterNetworkPolicy>),
+    Other(Entry),
+}
+
+/// Derives for one node the entries that a server would send it.
+#[derive(Default)]
+struct Resolver {
+    own: String,
+    pod_ranges: Vec<IpNet>,
+    namespaces: BTreeMap<String, Labels>,
+    nodes: BTreeMap<String, (Labels, Vec<IpAddr>)>,
+    policies: BTreeMap<String, ClusterNetworkPolicy>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(transparent)]
+struct NodeNetworkPolicy(ClusterNetworkPolicy);
+
+/// Keeps a replica up to date in a cluster without Skep's server, and never returns. The replica
+/// stays empty until the CRDs of the policies exist. `pod_ranges` contain all pod CIDRs.
+pub async fn follow_watches(client: &kube::Client, replica: &Replica, pod_ranges: &[IpNet]) {
+    loop {
+        watch(client, replica, pod_ranges, true).await;
+    }
+}
 
 /// Returns when a watch has to list again. The replica changes only after all kinds are listed,
 /// because a namespace without its policies would leave new pods open.
-pub(crate) async fn watch(client: &kube::Client, replica: &Replica) {
+pub(crate) async fn watch(client: &kube::Client, replica: &Replica, pod_ranges: &[IpNet], has_crds: bool) {
     let mut events = select_all([
-        entries::<Namespace>(client),
-        entries::<Node>(client),
-        entries::<Service>(client),
-        entries::<EndpointSlice>(client),
-        entries::<Pod>(client),
-        entries::<NetworkPolicy>(client),
+        objects(client, |it: Namespace| Object::Namespace(it.name_any(), it.labels().clone())),
+        objects(client, |it| Object::Node(Box::new(it))),
+        objects(client, |it: Service| Object::Other(it.entry())),
+        objects(client, |it: EndpointSlice| Object::Other(it.entry())),
+        objects(client, |it: Pod| Object::Other(it.entry())),
+        objects(client, |it: NetworkPolicy| Object::Other(it.entry())),
     ]);
-    let (mut unlisted, mut listed) = (events.len(), HashMap::new());
+    if has_crds {
+        events.push(objects(client, |it| Object::ClusterPolicy(Box::new(it))));
+        events.push(objects(client, |it: NodeNetworkPolicy| Object::ClusterPolicy(Box::new(it.0.for_nodes(&[])))));
+    }
+    let mut resolver =
+        Resolver { own: replica.node().to_owned(), pod_ranges: pod_ranges.to_vec(), ..Resolver::default() };
+    let (mut unlisted, mut listed) = (events.len(), HashMap::<_, Entry>::new());
     while let Some((is_relist, event)) = events.next().await {
-        match event {
+        let entries = match event {
             _ if is_relist => return,
-            Event::Apply(entry) | Event::Delete(entry) if unlisted == 0 => replica.load(&[entry], false),
-            Event::Apply(entry) | Event::Delete(entry) | Event::InitApply(entry) => {
-                listed.insert((entry.kind, entry.namespace.clone(), entry.name.clone()), entry);
-            }
-            Event::Init => {}
+            Event::Apply(object) | Event::InitApply(object) => resolver.update(object, true, unlisted == 0),
+            Event::Delete(object) => resolver.update(object, false, unlisted == 0),
+            Event::Init => continue,
             Event::InitDone => {
                 unlisted -= 1;
                 if unlisted == 0 {
-                    replica.load(&std::mem::take(&mut listed).into_values().collect::<Vec<_>>(), true);
+                    let all = std::mem::take(&mut listed).into_values().chain(resolver.selecting_nodes());
+                    replica.load(&all.collect::<Vec<_>>(), true);
                 }
+                continue;
             }
+        };
+        match unlisted {
+            0 => replica.load(&entries, false),
+            _ => listed.extend(entries.into_iter().map(|it| ((it.kind, it.namespace.clone(), it.name.clone()), it))),
         }
     }
 }
 
 /// The events of a kind, and whether each begins a list that replaces earlier events.
-fn entries<K: Streamed + Clone + Debug + DeserializeOwned>(
-    client: &kube::Client,
-) -> BoxStream<'static, (bool, Event<Entry>)> {
+fn objects<K>(client: &kube::Client, reduce: fn(K) -> Object) -> BoxStream<'static, (bool, Event<Object>)>
+where
+    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
+{
     let mut has_events = false;
-    let convert = move |event: Event<std::sync::Arc<K>>| {
+    let convert = move |event: Event<Arc<K>>| {
         let event = match event {
             Event::Init => return (has_events, Event::Init),
-            Event::Apply(object) => Event::Apply(object.entry()),
-            Event::Delete(object) => Event::Delete(Entry { value: None, ..object.entry() }),
-            Event::InitApply(object) => Event::InitApply(object.entry()),
+            Event::Apply(object) | Event::InitApply(object) => Event::Apply(reduce(Arc::unwrap_or_clone(object))),
+            Event::Delete(object) => Event::Delete(reduce(Arc::unwrap_or_clone(object))),
             Event::InitDone => Event::InitDone,
         };
         has_events = true;
         (false, event)
     };
     skep_informer::watch(client, Config::default()).map(convert).boxed()
+}
+
+impl Resolver {
+    /// Returns the entries that may have changed. Until `is_listed`, a Node does not update the
+    /// policies, which would take quadratic time.
+    fn update(&mut self, object: Object, exists: bool, is_listed: bool) -> Vec<Entry> {
+        let mut entries = Vec::new();
+        let entry = match object {
+            Object::Other(entry) => entry,
+            Object::Namespace(name, labels) => {
+                let entry = self.namespace(&name, &labels);
+                set(&mut self.namespaces, name, exists.then_some(labels));
+                entry
+            }
+            Object::Node(mut node) => {
+                let peer = exists.then(|| (node.labels().clone(), peer_addresses(&node)));
+                if set(&mut self.nodes, node.name_any(), peer) && is_listed {
+                    entries.extend(self.selecting_nodes());
+                }
+                set_pod_ranges(&mut node, &self.pod_ranges);
+                node.entry()
+            }
+            Object::ClusterPolicy(policy) => {
+                let (name, entry, had_policies) = (policy.name_any(), self.policy(&policy), self.has_policies());
+                if exists && policy.has_domains() {
+                    tracing::warn!(policy = name, "domainNames requires Skep's DNS server; these peers allow nothing");
+                }
+                set(&mut self.policies, name, exists.then_some(*policy));
+                if had_policies != self.has_policies() {
+                    entries.extend(self.namespaces.iter().map(|(name, labels)| self.namespace(name, labels)));
+                }
+                entry
+            }
+        };
+        entries.push(if exists { entry } else { Entry { value: None, ..entry } });
+        entries
+    }
+
+    /// Whether a new pod of any namespace stays closed until the node has seen its labels.
+    fn has_policies(&self) -> bool {
+        self.policies.values().any(|policy| !policy.is_for_nodes())
+    }
+
+    fn namespace(&self, name: &str, labels: &Labels) -> Entry {
+        Key::new(Kind::Namespace, ObjectName::new("", name))
+            .entry(Some(namespace_value(labels, self.has_policies())), 0)
+    }
+
+    fn selecting_nodes(&self) -> impl Iterator<Item = Entry> {
+        self.policies.values().filter(|policy| policy.selects_nodes()).map(|policy| self.policy(policy))
+    }
+
+    /// A NodeNetworkPolicy for other nodes has no value.
+    fn policy(&self, policy: &ClusterNetworkPolicy) -> Entry {
+        let is_subject = self.nodes.get(&self.own).is_some_and(|(labels, _)| policy.has_subject_node(labels));
+        let entry = policy.with_nodes(self.nodes.values()).entry();
+        if is_subject || !policy.is_for_nodes() { entry } else { Entry { value: None, ..entry } }
+    }
+}
+
+/// Returns whether the map has changed.
+fn set<T: PartialEq>(map: &mut BTreeMap<String, T>, name: String, value: Option<T>) -> bool {
+    let has_changed = map.remove(&name) != value;
+    map.extend(value.map(|value| (name, value)));
+    has_changed
+}
+
+impl k8s_openapi::Resource for NodeNetworkPolicy {
+    const API_VERSION: &str = "skep.io/v1alpha1";
+    const GROUP: &str = "skep.io";
+    const KIND: &str = "NodeNetworkPolicy";
+    const VERSION: &str = "v1alpha1";
+    const URL_PATH_SEGMENT: &str = "nodenetworkpolicies";
+    type Scope = ClusterResourceScope;
+}
+
+impl k8s_openapi::Metadata for NodeNetworkPolicy {
+    type Ty = ObjectMeta;
+
+    fn metadata(&self) -> &ObjectMeta {
+        &self.0.metadata
+    }
+
+    fn metadata_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.0.metadata
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn policy() -> ClusterNetworkPolicy {
+        let edge = json!({"nodes": {"matchLabels": {"role": "edge"}}});
+        let spec = json!({"tier": "Admin", "subject": edge, "egress": [{"action": "Deny", "to": [edge]}]});
+        serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap()
+    }
+
+    #[test]
+    fn a_node_policy_follows_the_labels_of_its_subject_and_its_peers() {
+        let mut resolver = Resolver { own: "n1".to_owned(), ..Resolver::default() };
+        resolver.update(Object::ClusterPolicy(Box::new(policy().for_nodes(&[]))), true, true);
+        for (number, role, peers) in [(2, "edge", None), (1, "edge", Some(2)), (2, "db", Some(1)), (1, "db", None)] {
+            let node = json!({"metadata": {"name": format!("n{number}"), "labels": {"role": role}},
+                "status": {"addresses": [{"type": "InternalIP", "address": format!("192.0.2.{number}")}]}});
+            let entries = resolver.update(Object::Node(Box::new(skep_codec::from_value(node).unwrap())), true, true);
+            let held = entries[0].value.as_ref().map(|value| ClusterNetworkPolicy::from_value(value, "n1").unwrap());
+            assert_eq!(held.map(|held| format!("{held:?}").matches("/32").count()), peers, "{number} {role}");
+        }
+    }
+
+    #[test]
+    fn unknown_pods_are_closed_while_there_is_a_cluster_policy() {
+        let mut resolver = Resolver::default();
+        resolver.update(Object::Namespace("shop".to_owned(), Labels::new()), true, true);
+        for exists in [true, false] {
+            let entries = resolver.update(Object::ClusterPolicy(Box::new(policy())), exists, true);
+            assert_eq!(entries[0].value, Some(namespace_value(&Labels::new(), exists)));
+        }
+    }
 }

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use bytes::Bytes;
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{
     Container, ContainerPort, LoadBalancerIngress, LoadBalancerStatus, Namespace, Node, NodeAddress, NodeCondition,
     NodeSpec, NodeStatus, Pod, PodIP, PodSpec, PodStatus, Service, ServicePort, ServiceSpec, ServiceStatus,
@@ -45,6 +46,10 @@ const TEXT_LEN_MAX: usize = 256;
 /// endpoint's hints, and a Service's annotations. Further ones are ignored.
 #[doc(alias = "limit")]
 const LIST_LEN_MAX: usize = 32;
+/// The addresses in a Node's status that a `nodes` peer matches. Further ones are ignored, so that
+/// no node can make a policy exceed its limits.
+#[doc(alias = "limit")]
+pub const PEER_ADDRESSES_MAX: usize = 16;
 /// The bytes of an EndpointSlice's annotation with weights. Nodes do not get a longer one.
 #[doc(alias = "limit")]
 const WEIGHTS_LEN_MAX: usize = 64 << 10;
@@ -88,6 +93,22 @@ pub trait Streamed: Resource<DynamicType = ()> + Default + Send + Sync + 'static
 /// The value of a Namespace's entry.
 pub fn namespace_value(labels: &BTreeMap<String, String>, has_policies: bool) -> Bytes {
     v1::Namespace { labels: labels.clone(), has_policies }.encode_to_vec().into()
+}
+
+/// Adds the ranges of all pod CIDRs to a Node that uses WireGuard. A node cannot set them itself.
+pub fn set_pod_ranges(node: &mut Node, ranges: &[IpNet]) {
+    let annotations = node.annotations_mut();
+    annotations.remove(WIREGUARD_POD_RANGES);
+    if WIREGUARD_KEYS.iter().any(|slot| annotations.contains_key(*slot)) {
+        let ranges: Vec<String> = ranges.iter().map(ToString::to_string).collect();
+        annotations.insert(WIREGUARD_POD_RANGES.to_owned(), ranges.join(","));
+    }
+}
+
+/// The addresses for which a Node stands as the peer of a policy.
+pub fn peer_addresses(node: &Node) -> Vec<IpAddr> {
+    let all = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    all.filter_map(|one| one.address.parse().ok()).take(PEER_ADDRESSES_MAX).collect()
 }
 
 /// The host ports in a pod's entry.

@@ -597,6 +597,7 @@ fn write_config(inspector: &Inspector, options: &Options, attach_points: &Attach
         nat_port_max: *nat_ports.end(),
         overlay: attach_points.overlay.unwrap_or(0),
         vni: OVERLAY_VNI,
+        tunnel_port: if options.tunnel_port == crate::TUNNEL_PORT { 0 } else { options.tunnel_port },
         node_v4: first(&options.addresses, true),
         node_v6: first(&options.addresses, false),
         secondary_links: held.secondary_links,

@@ -8,7 +8,8 @@ use rtnetlink::packet_core::{DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST,
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope};
 use rtnetlink::packet_route::link::{
-    InfoData, InfoNetkit, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage, NetkitMode,
+    InfoData, InfoNetkit, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
+    NetkitMode,
 };
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteScope};
 use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
@@ -66,6 +67,8 @@ pub(crate) struct Link {
     pub(crate) has_known_header: bool,
     /// The type, as `ip link add` names it.
     pub(crate) kind: Option<String>,
+    /// The UDP port of a VXLAN device.
+    pub(crate) port: Option<u16>,
     /// The bridge or bond whose port it is.
     pub(crate) controller: Option<u32>,
     /// Whether it is up, and no port of a bridge or a bond.
@@ -399,12 +402,14 @@ fn decode_link(message: &LinkMessage) -> Link {
         mac: None,
         has_known_header,
         kind,
+        port: None,
         controller: None,
         may_have_routes: message.header.flags.contains(LinkFlags::Up),
     };
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::IfName(name) => link.name.clone_from(name),
+            LinkAttribute::LinkInfo(infos) => link.port = infos.iter().find_map(vxlan_port),
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             LinkAttribute::GsoMaxSize(size) => link.gso.v6 = *size,
             LinkAttribute::GsoIpv4MaxSize(size) => link.gso.v4 = *size,
@@ -414,6 +419,11 @@ fn decode_link(message: &LinkMessage) -> Link {
         }
     }
     link
+}
+
+fn vxlan_port(info: &LinkInfo) -> Option<u16> {
+    let LinkInfo::Data(InfoData::Vxlan(fields)) = info else { return None };
+    fields.iter().find_map(|field| if let InfoVxlan::Port(port) = field { Some(*port) } else { None })
 }
 
 pub(crate) fn into_io(error: rtnetlink::Error) -> io::Error {

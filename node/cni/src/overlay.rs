@@ -28,6 +28,10 @@ pub async fn ensure_overlay(netns: Option<&Path>, link: &str, port: u16, overhea
         .await?
         .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("interface {link} not found")))?;
     let mtu = below.mtu.saturating_sub(overhead);
+    // The kernel cannot change the port of a device.
+    if let Some(device) = links.get(OVERLAY).await?.filter(|device| device.port.is_some_and(|held| held != port)) {
+        links.delete(device.index).await?;
+    }
     if links.get(OVERLAY).await?.is_none() {
         links.add_overlay(OVERLAY, port, mtu).await?;
     }

@@ -77,7 +77,7 @@ impl Encryptor {
             tracing::warn!(%node, %error, "failed to route a node through WireGuard");
         }
         for &address in &options.node_ips {
-            let ensured = wireguard.ensure_rule(address, skep_bpf::TUNNEL_PORT, is_required).await;
+            let ensured = wireguard.ensure_rule(address, options.tunnel_port, is_required).await;
             ensured.context("route the tunnel through WireGuard")?;
         }
         self.is_pending = spec.is_pending();

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use skep_bpf::Datapath;
 use skep_cni::{Network, OVERLAY, WireGuard};
-use skep_netmodel::{Encryption, dns_server_pod};
+use skep_netmodel::{Encryption, Failsafe, dns_server_pod};
 use skep_observe::{InspectService, Timing};
 
 use crate::bgp::Peers;
@@ -82,7 +82,8 @@ impl NodeNetwork {
         metrics::register(self.options.pin_dir(), Arc::downgrade(&tables), self.options.pod_cidrs.clone());
         self.peers.register_metrics();
         self.tables = Some(Arc::clone(&tables));
-        let (server, failsafe) = (dns_server_pod(&self.options.dns_addresses), self.options.failsafe_ports.clone());
+        let server = dns_server_pod(&self.options.dns_addresses);
+        let failsafe = Failsafe { tcp: self.options.failsafe_ports.clone(), tunnel: self.options.tunnel_port };
         let policy_tables = Arc::new(PolicyTables::open(Arc::clone(&datapath), server, failsafe)?);
         self.policy_tables = Some(Arc::clone(&policy_tables));
         let translation = self.options.service_translation;
@@ -127,6 +128,7 @@ impl NodeNetwork {
         options.has_mixed_routing = self.options.has_tunnel() && !self.options.routes_all_through_tunnel();
         options.requires_encryption = self.options.encryption == Encryption::Required;
         options.masquerade = self.options.masquerade;
+        options.tunnel_port = self.options.tunnel_port;
         options.xdp = self.options.xdp;
         options.traffic_accounting = self.options.traffic_accounting;
         options.timeouts = self.options.conntrack_timeouts;

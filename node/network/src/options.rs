@@ -45,6 +45,8 @@ pub struct Options {
     pub fqdn_ttl_min_s: u32,
     /// How packets reach the pods of other nodes.
     pub routing: RoutingMode,
+    /// The UDP port of the tunnel.
+    pub tunnel_port: u16,
     /// How they are encrypted.
     pub encryption: Encryption,
     /// TCP ports that no NodeNetworkPolicy closes, besides the defaults.

@@ -39,8 +39,8 @@ pub(crate) async fn ensure_tunnel_devices(options: &Options) -> Result<Option<Wi
     };
     match link {
         Some(link) => {
-            let ensured = ensure_overlay(None, link, skep_bpf::TUNNEL_PORT, options.overhead()).await;
-            ensured.context("create the tunnel device")?;
+            let ensured = ensure_overlay(None, link, options.tunnel_port, options.overhead()).await;
+            ensured.with_context(|| format!("create the tunnel device (--tunnel-port {})", options.tunnel_port))?;
         }
         None => remove_overlay(None).await.context("remove the tunnel device")?,
     }

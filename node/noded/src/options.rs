@@ -82,6 +82,8 @@ pub struct Options {
     pub fqdn_ttl_min_s: u32,
     /// How packets reach the pods of other nodes.
     pub routing: RoutingMode,
+    /// The UDP port of the tunnel.
+    pub tunnel_port: u16,
     /// How they are encrypted.
     pub encryption: Encryption,
     /// TCP ports that no NodeNetworkPolicy closes, besides the defaults.
@@ -172,6 +174,7 @@ impl Default for Options {
             routing: RoutingMode::Native,
             encryption: Encryption::None,
             failsafe_ports: Vec::new(),
+            tunnel_port: skep_bpf::TUNNEL_PORT,
             flow_export: FlowExport::default(),
             traces: None,
             xdp: Xdp::default(),
@@ -290,6 +293,7 @@ impl Options {
             fqdn_ttl_min_s: self.fqdn_ttl_min_s,
             routing: self.routing,
             encryption: self.encryption,
+            tunnel_port: self.tunnel_port,
             failsafe_ports: self.failsafe_ports.iter().copied().chain([self.kubelet_port]).collect(),
             flow_export: self.flow_export.clone(),
             xdp: self.xdp,

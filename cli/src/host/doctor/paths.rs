@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use hickory_proto::rr::RecordType;
 use ipnet::IpNet;
-use skep_noded::{Encryption, Options, TUNNEL_PORT};
+use skep_noded::{Encryption, Options};
 use skep_observe::v1;
 
 use super::probe::{self, Echo, Pod};
@@ -244,11 +244,12 @@ impl<'a> Exam<'a> {
                     ),
                 )
             } else if peer.tunnel {
+let port = self.options.tunnel_port;
                 let cause =
-                    format!("{node} answers, but not through the tunnel: {TUNNEL_PORT}/udp is blocked on the way");
+                    format!("{node} answers, but not through the tunnel: {port}/udp is blocked on the way");
                 Diagnosis::new(
                     cause,
-                    format!("skep firewall open, on {node}; allow {TUNNEL_PORT}/udp between the nodes"),
+                    format!("skep firewall open, on {node}; allow {port}/udp between the nodes"),
                 )
             } else {
                 let cause =

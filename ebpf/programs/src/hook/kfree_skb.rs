@@ -5,12 +5,13 @@ use aya_ebpf::macros::{btf_map, raw_tracepoint};
 use aya_ebpf::programs::RawTracePointContext;
 use skep_abi::{
     Be16, Endpoint, FlowEvent, Ip, KernelLayout, NODE_POD, PROTO_SCTP, PROTO_TCP, PROTO_UDP, PodNetns, REMOTE_NODE,
-    SCOPE_EXTERNAL, Svc, SvcKey, TUNNEL_PORT,
+    SCOPE_EXTERNAL, Svc, SvcKey,
 };
 use skep_global::global;
 use skep_logic::{ETH_LEN, IpHeader, Packet as _, Part, find};
 
 use crate::kernel::memory::{Linear, netns_of};
+use crate::kernel::tunnel::tunnel_port;
 use crate::maps::{KERNEL_LAYOUT, NODE_ADDRS, POD_NETNS, SealedMap as _, config};
 use crate::observe::failure::note_kernel_drop;
 use crate::table::address::{find_endpoint, is_pods, remote_flags};
@@ -93,5 +94,5 @@ fn is_of_endpoint(addr: &Ip, id: u32) -> bool {
 
 #[inline(always)]
 fn is_tunneled(event: &FlowEvent) -> bool {
-    event.proto == PROTO_UDP && event.dst_port.get() == TUNNEL_PORT && remote_flags(&event.src) & REMOTE_NODE != 0
+    event.proto == PROTO_UDP && event.dst_port == tunnel_port() && remote_flags(&event.src) & REMOTE_NODE != 0
 }

@@ -2,9 +2,10 @@
 //! pass, because no other program or host firewall sees the rest (ADR 324).
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
-use skep_abi::{PROTO_UDP, TUNNEL_PORT};
+use skep_abi::{Be16, PROTO_UDP};
 
 use crate::kernel::skb::{TC_DROP, TC_NEXT, mark::DECRYPTED};
+use crate::kernel::tunnel::tunnel_port;
 
 #[classifier]
 fn wg_ingress(ctx: TcContext) -> i32 {
@@ -25,5 +26,5 @@ fn is_of_tunnel(ctx: &TcContext) -> Option<bool> {
         0x60..=0x6f => (high, 40, false),
         _ => return None,
     };
-    Some(proto == PROTO_UDP && (is_later || ctx.load::<u16>(transport + 2).ok()? == TUNNEL_PORT.to_be()))
+    Some(proto == PROTO_UDP && (is_later || ctx.load::<Be16>(transport + 2).ok()? == tunnel_port()))
 }

@@ -7,9 +7,7 @@ use aya_ebpf::bindings::{xdp_action, xdp_md};
 use aya_ebpf::helpers::{bpf_xdp_get_buff_len, bpf_xdp_load_bytes, bpf_xdp_store_bytes};
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
-use skep_abi::{
-    Be16, CONFIG_NODE_POLICY, CT_ENDED, CT_METERED, CT_SNAT, CtKind, Metric, PROTO_TCP, TUNNEL_PORT, TcProgram,
-};
+use skep_abi::{CONFIG_NODE_POLICY, CT_ENDED, CT_METERED, CT_SNAT, CtKind, Metric, PROTO_TCP, TcProgram};
 use skep_global::global;
 use skep_logic::{
     ETH_LEN, Malformed, Packet, PacketMut, Part, TCP_FIN, TCP_RST, TCP_SYN, has_partial_checksum, rewrite, set_hops,
@@ -17,6 +15,7 @@ use skep_logic::{
 
 use crate::context::Context;
 use crate::kernel::skb::succeeded;
+use crate::kernel::tunnel::tunnel_port;
 use crate::maps::count_bytes;
 use crate::observe::traffic::meter_packet;
 use crate::pipeline::translate::service::is_backend_listed;
@@ -57,7 +56,7 @@ fn is_forwarded(cx: &mut Context, ifindex: u32) -> bool {
         && cx.conn.entry.ifindex == ifindex
         && cx.conn.status.flags & CT_ENDED == 0
         && (cx.conn.status.seen ^ cx.now) >> REFRESH_BITS == 0
-        && (cx.overlay == 0 || cx.conn.entry.to.dst_port != Be16::new(TUNNEL_PORT))
+        && (cx.overlay == 0 || cx.conn.entry.to.dst_port != tunnel_port())
         && (cx.conn.is_reply() || is_admitted(cx))
 }
 

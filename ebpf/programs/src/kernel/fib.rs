@@ -185,7 +185,7 @@ fn find_route(skb: Skb, route: &mut Route, dst: &Ip, flags: u32) -> bool {
 /// The kernel checks the MTU of an IPv6 route only if it is locked.
 #[global]
 fn check_ipv6_mtu(route: &mut Route, dst: &Ip, len: u32) {
-    if config().is_none_or(|config| config.route_mtu_min == 0 || len <= config.route_mtu_min) {
+    if config().is_none_or(|config| config.route_mtu_min == 0 || len <= u32::from(config.route_mtu_min)) {
         return;
     }
     // SAFETY: all members are integers.

@@ -2,7 +2,7 @@
 
 use aya_ebpf::bindings::{BPF_F_TUNINFO_IPV6, BPF_F_ZERO_CSUM_TX, bpf_tunnel_key};
 use aya_ebpf::helpers::{bpf_skb_get_tunnel_key, bpf_skb_set_tunnel_key};
-use skep_abi::{Ip, Ip4};
+use skep_abi::{Be16, Ip, Ip4, TUNNEL_PORT};
 use skep_global::global;
 use skep_logic::Malformed;
 
@@ -12,6 +12,12 @@ use crate::step::Step;
 
 const TTL: u8 = 64;
 const KEY_LEN: u32 = size_of::<bpf_tunnel_key>() as u32;
+
+/// The tunnel's UDP port.
+#[inline(always)]
+pub fn tunnel_port() -> Be16 {
+    Be16::new(config().map(|config| config.tunnel_port).filter(|port| *port != 0).unwrap_or(TUNNEL_PORT))
+}
 
 /// Sends the packet through the tunnel to a node.
 #[global]

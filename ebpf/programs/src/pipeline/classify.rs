@@ -2,15 +2,15 @@
 //! by that address.
 
 use skep_abi::{
-    Be16, CONFIG_ENCRYPTED, CONFIG_MASQUERADE, CONFIG_MIXED_ROUTING, Metric, PROTO_ICMPV6, PROTO_UDP, REMOTE_NODE,
-    REMOTE_PODS, REMOTE_TUNNEL, TUNNEL_PORT,
+    CONFIG_ENCRYPTED, CONFIG_MASQUERADE, CONFIG_MIXED_ROUTING, Metric, PROTO_ICMPV6, PROTO_UDP, REMOTE_NODE,
+    REMOTE_PODS, REMOTE_TUNNEL,
 };
 use skep_global::global;
 use skep_logic::{Malformed, Packet as _, Transport};
 
 use crate::context::Context;
 use crate::kernel::skb::{Skb, mark};
-use crate::kernel::tunnel::tunnel_peer;
+use crate::kernel::tunnel::{tunnel_peer, tunnel_port};
 use crate::maps::config;
 use crate::rare::fragment::is_release;
 use crate::step::{Step, drop_if};
@@ -103,7 +103,7 @@ pub fn destination(cx: &mut Context, is_translated: bool) {
 /// Whether it is a datagram to the port of the node's tunnel, on any host.
 #[inline(always)]
 pub fn has_tunnel_port(cx: &Context) -> bool {
-    cx.overlay != 0 && cx.ip.proto == PROTO_UDP && cx.flow.tuple.dst_port == Be16::new(TUNNEL_PORT)
+    cx.overlay != 0 && cx.ip.proto == PROTO_UDP && cx.flow.tuple.dst_port == tunnel_port()
 }
 
 /// Drops a forwarded packet that would arrive at a tunnel device. With the node's source address,

@@ -16,6 +16,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 
 use self::admit::{Charge, Quotas};
 use crate::identity::{Identity, Ids, Labels, NODE, shorten};
+use crate::policy::failsafe::Failsafe;
 use crate::policy::group::{Group, GroupKey};
 use crate::policy::parse::{Policy, parse, parse_cluster};
 use crate::policy::state::Tables;
@@ -71,7 +72,7 @@ pub struct PolicyModel {
     /// Policies whose size in `row_quota` is out of date.
     uncounted: BTreeSet<ObjectName>,
     /// TCP ports that no NodeNetworkPolicy closes, besides the defaults and the servers'.
-    failsafe: Vec<u16>,
+    failsafe: Failsafe,
     /// Whether all policies and pods are known.
     complete: bool,
     /// Whether a [batch](Self::batch) is being applied.
@@ -158,15 +159,15 @@ impl PolicyModel {
             refused_peers: Default::default(),
             charged: BTreeMap::new(),
             uncounted: BTreeSet::new(),
-            failsafe: Vec::new(),
+            failsafe: Failsafe::default(),
             complete: false,
             is_in_batch: false,
         }
     }
 
-    /// The same empty model, in which no NodeNetworkPolicy closes these TCP ports.
+    /// The same empty model, in which no NodeNetworkPolicy closes these ports.
     #[must_use]
-    pub fn with_failsafe(self, failsafe: Vec<u16>) -> Self {
+    pub fn with_failsafe(self, failsafe: Failsafe) -> Self {
         Self { failsafe, ..self }
     }
 

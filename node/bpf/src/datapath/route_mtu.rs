@@ -16,7 +16,8 @@ impl Datapath {
         let mut state = self.state();
         let inspector = self.inspect();
         let table = &inspector.maps.route_mtus;
-        state.config.route_mtu_min = routes.iter().filter_map(|route| route.mtu).min().unwrap_or(0);
+        state.config.route_mtu_min =
+            routes.iter().filter_map(|route| route.mtu).min().map_or(0, |mtu| mtu.try_into().unwrap_or(u16::MAX));
         inspector.maps.config.put(&0, &state.config)?;
         let mut missing: HashMap<RoutePrefix, u32> = routes.iter().map(row).collect();
         for (key, mtu) in table.dump()? {

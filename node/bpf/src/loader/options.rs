@@ -28,6 +28,8 @@ pub struct Options {
     pub overlay: Option<String>,
     /// Whether some nodes are reached without the tunnel, although there is one.
     pub has_mixed_routing: bool,
+    /// The UDP port of the tunnel device.
+    pub tunnel_port: u16,
     /// Whether the tunnel's packets are dropped outside WireGuard.
     pub requires_encryption: bool,
     /// Whether pod traffic that leaves the cluster is masqueraded (SNAT).
@@ -168,6 +170,7 @@ impl Options {
             cgroup,
             overlay: None,
             has_mixed_routing: false,
+            tunnel_port: crate::TUNNEL_PORT,
             requires_encryption: false,
             masquerade: false,
             nat_ports: 1_024..=u16::MAX,

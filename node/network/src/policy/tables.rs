@@ -10,7 +10,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt as _;
 use skep_bpf::Datapath;
 use skep_fair::{FairPool, PoolLimits};
-use skep_netmodel::{ClusterNetworkPolicy, Direction, ObjectName, PolicyDelta, PolicyModel, Problem};
+use skep_netmodel::{ClusterNetworkPolicy, Direction, Failsafe, ObjectName, PolicyDelta, PolicyModel, Problem};
 use skep_netstream::Item;
 use skep_observe::{Difference, Inspector, Verify};
 use tokio_util::sync::CancellationToken;
@@ -35,7 +35,7 @@ struct State {
     /// A server of the node that policies select like a pod.
     server: Option<Arc<Pod>>,
     /// The failsafe ports and the local pods, for a new model.
-    failsafe: Vec<u16>,
+    failsafe: Failsafe,
     attached: BTreeMap<IpAddr, ObjectName>,
     /// Cancelled when this state is replaced after a panic.
     discarded: CancellationToken,
@@ -54,11 +54,11 @@ struct Lists {
 
 impl PolicyTables {
     /// Starts from what the kernel's tables hold. `server` is a server of the node that policies
-    /// select like a pod. No policy closes the node's TCP ports in `failsafe`.
+    /// select like a pod. No policy closes the node's ports in `failsafe`.
     ///
     /// # Errors
     /// The tables cannot be read.
-    pub(crate) fn open(datapath: Arc<Datapath>, server: Option<Pod>, failsafe: Vec<u16>) -> Result<Self> {
+    pub(crate) fn open(datapath: Arc<Datapath>, server: Option<Pod>, failsafe: Failsafe) -> Result<Self> {
         let former = datapath.inspect().policy_ids().context("read the policy tables")?;
         let state = State::new(former, server.map(Arc::new), failsafe, BTreeMap::new());
         let turns = FairPool::new(PoolLimits { permits: 1, tenant_permits: 1, tenant_waiters: usize::MAX });
@@ -150,7 +150,7 @@ impl State {
     fn new(
         former: Vec<(u32, String)>,
         server: Option<Arc<Pod>>,
-        failsafe: Vec<u16>,
+        failsafe: Failsafe,
         attached: BTreeMap<IpAddr, ObjectName>,
     ) -> Self {
         let mut model = PolicyModel::new(former).with_failsafe(failsafe.clone());
@@ -298,8 +298,12 @@ mod tests {
     #[test]
     fn a_model_is_not_used_after_a_panic() {
         let address = IpAddr::from([10, 42, 0, 5]);
-        let state =
-            Mutex::new(State::new(Vec::new(), None, Vec::new(), [(address, ObjectName::new("x", "web"))].into()));
+        let state = Mutex::new(State::new(
+            Vec::new(),
+            None,
+            Failsafe::default(),
+            [(address, ObjectName::new("x", "web"))].into(),
+        ));
         let discarded = State::lock(&state, Vec::new).discarded.clone();
         let panicked = skep_supervisor::catch(|| {
             let mut state = State::lock(&state, Vec::new);

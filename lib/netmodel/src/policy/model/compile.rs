@@ -137,9 +137,9 @@ impl PolicyModel {
                 add(ANYONE, Ports::ANY, rule);
             }
             if subject == NODE && only.is_none_or(|peer| peer == ANYONE) {
-                let more = selecting.iter().flat_map(|(_, entry)| &entry.policy.failsafe).chain(&self.failsafe);
+                let more = selecting.iter().flat_map(|(_, entry)| &entry.policy.failsafe);
                 let rule = Rule { policy: FAILSAFE, tier: Tier::Admin, priority: 0, index: 0, action: Action::Accept };
-                failsafe(direction, more.copied()).for_each(|ports| add(ANYONE, ports, rule));
+                failsafe(direction, &self.failsafe, more.copied()).for_each(|ports| add(ANYONE, ports, rule));
             }
             let entries = entries.filter(|(name, _)| users.flatten().is_none_or(|users| users.contains(*name)));
             for (name, entry) in entries.filter(|(_, it)| isolating.is_none() || it.policy.tier != Tier::Baseline) {

@@ -36,7 +36,8 @@ impl Stage {
     }
 
     fn on(cluster: Cluster) -> Self {
-        let mut model = PolicyModel::new([]).with_failsafe(vec![FAILSAFE[2]]);
+        let mut model = PolicyModel::new([])
+            .with_failsafe(skep_netmodel::Failsafe { tcp: vec![FAILSAFE[2]], ..Default::default() });
         model.set_complete();
         for node in &cluster.nodes {
             for (pod, name) in node.pods.iter().zip(["p", "q"]) {

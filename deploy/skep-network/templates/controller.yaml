@@ -1,0 +1,111 @@
+{{- if eq .Values.mode "network" }}
+# Creates the CRDs, and assigns the addresses of LoadBalancerIPPools.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: skep-network-controller
+  namespace: {{ .Release.Namespace }}
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: skep-network-controller
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: skep-network-controller
+    spec:
+      hostNetwork: true  # the pod network waits for the CRDs
+      dnsPolicy: Default
+      priorityClassName: system-cluster-critical
+      serviceAccountName: skep-network-controller
+      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+      nodeSelector: {{ toJson .Values.nodeSelector }}
+      # Not all taints, or the pod would stay on a node that is drained or unreachable.
+      tolerations:
+        - {key: node.kubernetes.io/not-ready, operator: Exists}
+        - {key: node.kubernetes.io/network-unavailable, operator: Exists}
+        - {key: node.cloudprovider.kubernetes.io/uninitialized, operator: Exists}
+        - {key: node-role.kubernetes.io/control-plane, operator: Exists}
+        - {key: CriticalAddonsOnly, operator: Exists}
+      containers:
+        - name: skep
+          image: {{ include "skep.image" . }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command: [skep, node, --only, network, --controller]
+          args:
+            - --name=$(POD_NAME)
+            - --server={{ include "skep.server" . }}
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+          resources:
+            requests: {cpu: 10m, memory: 32Mi}
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 65534
+            runAsGroup: 65534
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: skep-network-controller
+  namespace: {{ .Release.Namespace }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: skep:network-controller
+rules:
+  - apiGroups: [""]
+    resources: [services, nodes]
+    verbs: [list, watch]
+  - apiGroups: [""]
+    resources: [services]
+    verbs: [get]
+  - apiGroups: [""]
+    resources: [services/status]
+    verbs: [update]
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [create, patch]
+  - apiGroups: [skep.io]
+    resources: [loadbalancerippools]
+    verbs: [list, watch]
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    verbs: [create]
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames: [clusternetworkpolicies.policy.networking.k8s.io, nodenetworkpolicies.skep.io]
+    verbs: [get, patch]
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
+    resourceNames: [skep-network-controller]
+    verbs: [get, list, watch, update]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: skep:network-controller
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: skep:network-controller
+subjects:
+  - kind: ServiceAccount
+    name: skep-network-controller
+    namespace: {{ .Release.Namespace }}
+---
+# In the chart, so that the controller may create no Lease, and none is left behind.
+apiVersion: coordination.k8s.io/v1
+kind: Lease
+metadata:
+  name: skep-network-controller
+  namespace: kube-system
+{{- end }}
