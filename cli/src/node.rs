@@ -48,7 +48,7 @@ pub(crate) struct Args {
         required_unless_present_any = ["only", "cleanup_kube_proxy"]
     )]
     servers: Vec<String>,
-    /// Run only this component, alongside another kubelet and pod network.
+    /// Run only this component, alongside another kubelet.
     #[arg(long, value_enum, value_name = "PART", conflicts_with_all = ["token", "ca_cert_hashes", "ca_file"])]
     only: Option<Only>,
     #[command(flatten)]
@@ -84,6 +84,8 @@ enum Only {
     Observe,
     /// A kube-proxy replacement. Does not need Skep's kubelet, container runtime or pod network.
     ServiceProxy,
+    /// The pod network, Services and policies, as the CNI plugin of another kubelet.
+    Network,
 }
 
 /// Joins the cluster and runs until SIGINT or SIGTERM.

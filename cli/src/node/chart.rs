@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod};
-use kube::api::{ListParams, Patch, PatchParams};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::{Value, json};
-use skep_noded::{Handover, PROXY_CONDITION, ProxyState, SERVING_LABEL, SWITCH_LABEL, Serve};
+use skep_noded::{Handover, NETWORK_READY_REASON, PROXY_CONDITION, ProxyState, SERVING_LABEL, SWITCH_LABEL, Serve};
 
 /// The variable that turns a daemon into one that cleans its node.
 pub(super) const REMOVE: &str = "SKEP_REMOVE";
@@ -26,6 +27,9 @@ pub(super) async fn uninstall(client: Client, handover: Option<Handover>) -> Res
         hand_back(&nodes, handover).await.context("refusing to uninstall")?;
     }
     clean_nodes(&client, &nodes).await?;
+    if handover.is_none() {
+        forget_network(client, &nodes).await?;
+    }
     for node in list(&nodes).await? {
         if !is_up(&node) {
             tracing::warn!(
@@ -96,6 +100,28 @@ async fn clean_nodes(client: &Client, nodes: &Api<Node>) -> Result<()> {
         Ok(up.filter(|name| names.contains(name)).collect())
     };
     wait("Skep's pods to clean up", START_TIMEOUT, dirty).await
+}
+
+/// Removes the conditions, annotations and Leases that the daemons of the mode network wrote.
+async fn forget_network(client: Client, nodes: &Api<Node>) -> Result<()> {
+    for node in list(nodes).await? {
+        let keys = node.annotations().keys().filter(|key| key.starts_with("network.skep.io/wireguard-"));
+        let mut patch =
+            json!({"metadata": {"annotations": Value::from_iter(keys.map(|key| (key.clone(), Value::Null)))}});
+        if let Some(own) =
+            condition(&node, "NetworkUnavailable").filter(|it| it.reason.as_deref() == Some(NETWORK_READY_REASON))
+        {
+            patch["status"] = json!({"conditions": [{"type": own.type_, "$patch": "delete"}]});
+        }
+        nodes.patch_status(&node.name_any(), &PatchParams::default(), &Patch::Strategic(patch)).await?;
+    }
+    let leases = Api::<Lease>::namespaced(client, "kube-node-lease");
+    for name in leases.list(&ListParams::default()).await.context("list Leases")?.iter().map(|it| it.name_any()) {
+        if name.starts_with("address.skep.io.") || name.starts_with("heartbeat.skep.io.") {
+            leases.delete(&name, &DeleteParams::default()).await.context("delete a Lease")?;
+        }
+    }
+    Ok(())
 }
 
 /// Waits until `pending` returns no nodes.

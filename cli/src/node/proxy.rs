@@ -26,6 +26,9 @@ pub(super) struct ServiceProxy {
     /// The directory in which the container runtime keeps the pods' network namespaces.
     #[arg(long, requires = "only", default_value = "/run/netns", value_name = "DIR")]
     netns_dir: PathBuf,
+    /// With --only network, the ranges that contain all nodes' pod CIDRs.
+    #[arg(long, requires = "only", value_delimiter = ',', value_name = "CIDR,…")]
+    cluster_cidr: Vec<ipnet::IpNet>,
     /// The address for /healthz and /livez.
     #[arg(long, requires = "only", default_value = "[::]:10256", value_name = "ADDRESS:PORT")]
     healthz_bind_address: SocketAddr,
@@ -89,6 +92,10 @@ pub(super) async fn run(args: &super::Args) -> Result<()> {
     if args.proxy.remove {
         return remove(args, stop).await;
     }
+    if args.only == Some(Only::Network) {
+        let place = (args.proxy.cgroup(), args.proxy.cluster_cidr.clone(), args.proxy.probe_address);
+        return Box::pin(skep_noded::run_network(args.options()?, place, client(args)?, stop)).await;
+    }
     let (name, client, began) = (args.name()?, client(args)?, Instant::now());
     loop {
         let (error, handover) = match (serve(args, &client, &stop).await, handover(args)) {
@@ -118,6 +125,9 @@ fn handover(args: &super::Args) -> Option<Handover> {
 async fn remove(args: &super::Args, stop: CancellationToken) -> Result<()> {
     let name = args.name()?;
     let state_dir = args.state_dir.clone().unwrap_or_else(|| default_state_dir(&name));
+    if args.only == Some(Only::Network) {
+        skep_noded::remove_network(&state_dir).await?;
+    }
     skep_noded::remove_service_proxy(&state_dir, &name)?;
     tracing::info!("removed Skep from this node");
     if args.proxy.probe_address.is_none() {

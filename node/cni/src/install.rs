@@ -99,10 +99,20 @@ impl Install {
     /// A network configuration that the runtime would use instead of ours, because it sorts first.
     #[must_use]
     pub fn preceding_config(&self) -> Option<PathBuf> {
+        self.first_config().filter(|first| *first < self.conf_dir.join(CONF_FILE))
+    }
+
+    /// The configuration of a plugin that was here before ours.
+    #[must_use]
+    pub fn foreign_config(&self) -> Option<PathBuf> {
+        self.first_config().filter(|_| !self.conf_dir.join(CONF_FILE).exists())
+    }
+
+    fn first_config(&self) -> Option<PathBuf> {
         let is_config =
             |path: &PathBuf| path.extension().is_some_and(|end| CONF_EXTENSIONS.iter().any(|one| end == *one));
         let files = fs::read_dir(&self.conf_dir).into_iter().flatten().flatten().map(|entry| entry.path());
-        files.filter(is_config).min().filter(|first| *first < self.conf_dir.join(CONF_FILE))
+        files.filter(is_config).min()
     }
 
     /// The configuration in the file. Null if it is missing or malformed.

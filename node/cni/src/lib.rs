@@ -57,7 +57,7 @@ pub use install::Install;
 pub use lease::{Attachment, AttachmentKey, PortMapping};
 pub use loopback::{add_loopback_address, remove_loopback_address};
 pub use mac::Mac;
-pub use network::{Endpoints, HOST_PREFIX, Network, OpenError, Options};
+pub use network::{Endpoints, HOST_PREFIX, Network, OpenError, Options, remove_pod_interfaces};
 pub use overlay::{OVERHEAD_V4, OVERHEAD_V6, OVERLAY, ensure_overlay, remove_overlay};
 pub use plugin::{LOOPBACK, PLUGIN, is_plugin, plugin_main};
 pub use route::{RouteRefused, RoutesApplied, remove_routes};

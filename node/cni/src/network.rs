@@ -546,6 +546,18 @@ fn host_ifname(key: &AttachmentKey) -> String {
     format!("{HOST_PREFIX}{:011x}", hash >> 20)
 }
 
+/// Removes the interfaces of all pods, without a daemon.
+///
+/// # Errors
+/// A netlink request fails.
+pub async fn remove_pod_interfaces() -> io::Result<()> {
+    let links = Links::connect(&Netns::current()?).await?;
+    for link in links.list().await?.iter().filter(|link| link.name.starts_with(HOST_PREFIX)) {
+        links.delete(link.index).await?;
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

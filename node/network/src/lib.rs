@@ -2,7 +2,8 @@
 //! announce addresses, and answer DNS queries.
 //!
 //! [`NodeNetwork`] is the network of a full node. [`run_service_proxy`] only serves Services, in
-//! place of kube-proxy. For both, the caller checks the host and locks the state directory.
+//! place of kube-proxy. [`run_addon`] runs the whole network under another kubelet. For all, the
+//! caller checks the host and locks the state directory.
 //!
 //! Invariants:
 //! * a new daemon adopts the pod network and the kernel's tables of the previous one. It removes no
@@ -27,6 +28,7 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
+mod addon;
 mod announce;
 mod bgp;
 mod conntrack;
@@ -59,6 +61,7 @@ mod stale;
 mod traffic;
 mod watches;
 
+pub use addon::{AddonOptions, NETWORK_READY_REASON, remove_addon, run_addon};
 pub use dns::stop_dns_server;
 pub use node::NodeNetwork;
 pub use options::{Options, StubDomain};

@@ -124,7 +124,7 @@ impl Loops<'_> {
             dns_addresses: options.dns_addresses.clone(),
         };
         let (timing, quarantine) = (Arc::clone(&node.programming), Quarantine::new(reporter));
-        let writer = ServiceLoop { tables, timing, health: Arc::default(), balancers, quarantine };
+        let writer = ServiceLoop { tables, timing, health: Arc::clone(&node.health), balancers, quarantine };
         let (name, health) = (options.name.clone(), Arc::clone(&writer.health));
         let own = Feed::named(client, &mut watches.node, &name);
         tasks.spawn("proxy-health", move |stop| {
@@ -144,7 +144,9 @@ impl Loops<'_> {
         let Self { node, watches, tasks, .. } = self;
         let tables = node.policy_tables.clone().context("the datapath is not open")?;
         let (timing, quarantine) = (Arc::clone(&node.policy_timing), Quarantine::new(reporter));
-        tables.set_directory(PodDirectory::new(watches.stream.clone()));
+        if let Some(stream) = watches.stream.clone() {
+            tables.set_directory(PodDirectory::new(stream));
+        }
         let policies = watches.replica.reader(&[Kind::Namespace, Kind::Pod, Kind::Policy, Kind::ClusterPolicy]);
         tasks.spawn("network-policy", move |stop| {
             let inputs = policy::follow(&quarantine, policies.items());

@@ -15,6 +15,7 @@ use crate::bgp::Peers;
 use crate::endpoints::PodEndpoints;
 use crate::links::Links;
 use crate::policy::PolicyTables;
+use crate::proxy_health::ProxyHealth;
 use crate::services::ServiceTables;
 use crate::socket::{Socket, socket_path};
 use crate::stale::PodNamespaces;
@@ -29,6 +30,7 @@ pub struct NodeNetwork {
     pub(crate) options: Options,
     pub(crate) programming: Arc<Timing>,
     pub(crate) policy_timing: Arc<Timing>,
+    pub(crate) health: Arc<ProxyHealth>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) datapath: Option<Arc<Datapath>>,
     pub(crate) links: Option<Arc<Links>>,
@@ -51,6 +53,7 @@ impl NodeNetwork {
             options,
             programming: Arc::default(),
             policy_timing: Arc::default(),
+            health: Arc::default(),
             peers: Arc::default(),
             datapath: None,
             links: None,

@@ -6,8 +6,8 @@ use skep_netstream::Replica;
 
 /// The node's inputs before they start. Each component subscribes to those that it needs.
 pub struct Watches {
-    /// The client of the network stream.
-    pub stream: skep_netstream::Client,
+    /// The client of the network stream. Without one, the replica has all pods.
+    pub stream: Option<skep_netstream::Client>,
     /// The entries of the network stream.
     pub replica: Replica,
     /// This node's own Node, with all its fields.

@@ -23,7 +23,7 @@ mod options;
 mod pod_cidr;
 mod preflight;
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
@@ -53,8 +53,8 @@ pub use skep_kubelet::{
 };
 pub use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation, wireguard_ports};
 pub use skep_network::{
-    Handover, PROXY_CONDITION, ProxyOptions, ProxyState, SERVING_LABEL, SWITCH_LABEL, Serve, StubDomain,
-    dns_server_main, is_dns_server, report_ready, stand_by, stop_dns_server,
+    Handover, NETWORK_READY_REASON, PROXY_CONDITION, ProxyOptions, ProxyState, SERVING_LABEL, SWITCH_LABEL, Serve,
+    StubDomain, dns_server_main, is_dns_server, report_ready, stand_by, stop_dns_server,
 };
 
 /// Checks whether this host can run a node. Changes nothing.
@@ -140,6 +140,34 @@ pub async fn run_service_proxy(options: ProxyOptions, client: kube::Client, stop
     skep_network::run_service_proxy(options, client, stop).await
 }
 
+/// Runs only the network, under another kubelet, until `stop`. See [`skep_network::AddonOptions`].
+///
+/// # Errors
+/// The host lacks a requirement, another daemon serves the node, or a component fails to start.
+pub async fn run_network(
+    mut options: Options,
+    (cgroup, cluster_cidrs, probes): (Option<PathBuf>, Vec<ipnet::IpNet>, Option<SocketAddr>),
+    client: kube::Client,
+    stop: CancellationToken,
+) -> Result<()> {
+    skep_network::validate_node_name(&options.name)?;
+    let _lock = Lock::acquire(&options.state_dir)?;
+    // The cluster's own DNS server stays in effect.
+    (options.serve_dns, options.teardown) = (false, false);
+    let lookups = lookups(&kubelet_options(&options, PathBuf::new()), skep_ingress::Tracer::default());
+    let addon = skep_network::AddonOptions { network: options.network(), cgroup, cluster_cidrs, probes };
+    skep_network::run_addon(addon, lookups, preflight::check_kernel_and_user(), client, stop).await
+}
+
+/// Removes what [`run_network`] leaves besides that which [`remove_service_proxy`] removes.
+///
+/// # Errors
+/// The daemon is running, or something cannot be removed.
+pub async fn remove_network(state_dir: &Path) -> Result<()> {
+    let _lock = Lock::acquire(state_dir)?;
+    skep_network::remove_addon(state_dir).await
+}
+
 /// Removes the programs, maps and files of a service proxy, and its state directory if it is empty.
 ///
 /// # Errors
@@ -164,7 +192,7 @@ async fn serve(
     stop: &CancellationToken,
 ) -> Result<()> {
     let (stream, replica) = (skep_netstream::Client::new(transport), Replica::new(&options.name));
-    let mut watches = Watches { stream: stream.clone(), replica: replica.clone(), node: SharedWatch::default() };
+    let mut watches = Watches { stream: Some(stream.clone()), replica: replica.clone(), node: SharedWatch::default() };
     let mut tasks = Tasks::new(stop);
     let source = EventSource { component: Some("skep-node".to_owned()), host: Some(options.name.clone()) };
     let recorder = Recorder::spawn_as(client.clone(), source, stop.clone());

@@ -1,0 +1,189 @@
+//! The network of a full node as an add-on: under another kubelet, and fed by watches (ADR 350).
+
+use std::future::pending;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::{EventSource, Node, ObjectReference};
+use kube::api::{ListParams, Patch, PatchParams};
+use kube::runtime::watcher::Config;
+use kube::{Api, Client};
+use serde_json::json;
+use skep_cni::Install;
+use skep_informer::{EventType, Recorder, SharedWatch};
+use skep_netstream::Replica;
+use skep_observe::Lookups;
+use skep_supervisor::Tasks;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::{NodeNetwork, Options, Watches, proxy_health, socket_path};
+
+/// The reason with which the add-on clears its Node's condition `NetworkUnavailable`.
+pub const NETWORK_READY_REASON: &str = "SkepIsUp";
+/// The parent of all pods with each cgroup driver, and the same in kind.
+const PODS_CGROUPS: [&str; 4] =
+    ["kubepods.slice", "kubepods", "kubelet.slice/kubelet-kubepods.slice", "kubelet/kubepods"];
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The options of the add-on.
+pub struct AddonOptions {
+    /// The labels and pod CIDRs are replaced by those of the Node.
+    pub network: Options,
+    /// The root of the node's cgroup2 hierarchy. If `None`, that of this process.
+    pub cgroup: Option<PathBuf>,
+    /// The ranges that contain all pod CIDRs, if they are known.
+    pub cluster_cidrs: Vec<IpNet>,
+    /// The address for the kubelet's probes.
+    pub probes: Option<SocketAddr>,
+}
+
+struct Addon {
+    options: AddonOptions,
+    client: Client,
+    recorder: Recorder,
+    node: NodeNetwork,
+}
+
+/// Runs until `stop`, which leaves the network and the CNI plugin to the next daemon. `host` is the
+/// result of checking the host.
+///
+/// # Errors
+/// A part does not start. The Node gets an Event.
+pub async fn run_addon(
+    options: AddonOptions,
+    lookups: Lookups,
+    host: Result<()>,
+    client: Client,
+    stop: CancellationToken,
+) -> Result<()> {
+    let source = EventSource { component: Some("skep-network".to_owned()), host: Some(options.network.name.clone()) };
+    let recorder = Recorder::spawn_as(client.clone(), source, stop.clone());
+    let (node, parts) = (NodeNetwork::new(options.network.clone()), stop.child_token());
+    let probes = proxy_health::serve_probes(options.probes, Arc::clone(&node.health), parts.clone());
+    let (mut addon, mut tasks) = (Addon { options, client, recorder, node }, Tasks::new(&parts));
+    let ended = tokio::select! {
+        ended = probes => ended,
+        ended = async { host?; addon.serve(lookups, &mut tasks).await } => ended,
+    };
+    parts.cancel();
+    tasks.stop().await;
+    addon.node.release().await;
+    if let Err(error) = &ended {
+        addon.report_unfit(error);
+        // Events are written in the background.
+        stop.run_until_cancelled(sleep(RETRY_INTERVAL)).await;
+    }
+    ended
+}
+
+/// Removes the CNI plugin, the pods' interfaces and leases, the routes and the tunnel devices. No
+/// daemon may be running.
+///
+/// # Errors
+/// The first thing that cannot be removed.
+pub async fn remove_addon(state_dir: &Path) -> Result<()> {
+    cni(state_dir).uninstall().context("remove the CNI plugin")?;
+    skep_cni::remove_pod_interfaces().await.context("remove the pods' interfaces")?;
+    skep_cni::remove_routes().await.context("remove routes")?;
+    skep_cni::remove_overlay(None).await.context("remove the tunnel device")?;
+    skep_cni::remove_wireguard().await.context("remove the WireGuard devices")?;
+    skep_cri::remove_tree(&state_dir.join("cni")).context("remove the pods' leases")
+}
+
+/// The chart mounts the runtime's directories at these paths.
+fn cni(state_dir: &Path) -> Install {
+    Install { bin_dir: "/opt/cni/bin".into(), conf_dir: "/etc/cni/net.d".into(), socket: socket_path(state_dir) }
+}
+
+impl Addon {
+    /// Returns only after an error.
+    async fn serve(&mut self, lookups: Lookups, tasks: &mut Tasks) -> Result<()> {
+        self.node.options.validate()?;
+        while let Err(error) = self.observe_node().await {
+            self.report_unfit(&error);
+            sleep(RETRY_INTERVAL).await;
+        }
+        let root = match &self.options.cgroup {
+            Some(dir) => dir.clone(),
+            None => skep_cri::Cgroups::detect()?.unified().dir("/"),
+        };
+        let pods = PODS_CGROUPS.iter().map(|name| root.join(name)).find(|dir| dir.is_dir());
+        self.node.open(&root, pods.as_ref().unwrap_or(&root)).await?.set_lookups(lookups);
+        cni(&self.node.options.state_dir)
+            .install_plugins(Path::new("/proc/self/exe"))
+            .context("install the CNI plugin")?;
+
+        let name = &self.node.options.name;
+        let replica = Replica::new(name);
+        let mut watches = Watches { stream: None, replica: replica.clone(), node: SharedWatch::default() };
+        self.node.start_loops(&self.client, self.recorder.clone(), &mut watches, tasks)?;
+        let (client, ranges) = (self.client.clone(), self.options.cluster_cidrs.clone());
+        tasks.spawn("watches", move |stop| {
+            let (client, replica, ranges) = (client.clone(), replica.clone(), ranges.clone());
+            stop.run_until_cancelled_owned(
+                async move { skep_netstream::follow_watches(&client, &replica, &ranges).await },
+            )
+        });
+        let own = skep_informer::watch(&self.client, Config::default().fields(&format!("metadata.name={name}")));
+        tokio::select! {
+            _ = watches.node.run(own) => bail!("the watch of the Node ended"),
+            failed = self.publish() => failed,
+        }
+    }
+
+    /// Takes the labels and pod CIDRs from the Node, unless another plugin has its pods.
+    async fn observe_node(&mut self) -> Result<()> {
+        let options = &mut self.node.options;
+        if let Some(file) = cni(&options.state_dir).foreign_config() {
+            bail!("another CNI plugin is configured in {}: remove it, or use the mode service-proxy", file.display());
+        }
+        let own = ListParams::default().fields(&format!("metadata.name={}", options.name));
+        let listed = timeout(REQUEST_TIMEOUT, Api::<Node>::all(self.client.clone()).list(&own)).await;
+        let node = listed
+            .context("read the Node")?
+            .context("read the Node")?
+            .items
+            .pop()
+            .context("the Node does not exist")?;
+        let ranges = node.spec.and_then(|spec| spec.pod_cidrs).unwrap_or_default();
+        options.pod_cidrs = ranges.iter().filter_map(|range| range.parse().ok()).collect();
+        options.labels = node.metadata.labels.unwrap_or_default();
+        ensure!(
+            !options.pod_cidrs.is_empty(),
+            "the Node has no pod CIDR: run kube-controller-manager with --allocate-node-cidrs and --cluster-cidr"
+        );
+        Ok(())
+    }
+
+    /// Lets the node start pods once all objects are listed. Returns only after an error.
+    async fn publish(&self) -> Result<()> {
+        self.node.health.first_sync().await;
+        cni(&self.node.options.state_dir).publish(true).context("write the CNI configuration")?;
+        tracing::info!(node = self.node.options.name, "network is up");
+        let now = jiff::Timestamp::now().strftime("%FT%TZ").to_string();
+        let condition = json!({"type": "NetworkUnavailable", "status": "False", "reason": NETWORK_READY_REASON,
+            "message": "Skep runs the pod network", "lastHeartbeatTime": now, "lastTransitionTime": now});
+        let (patch, params) =
+            (Patch::Strategic(json!({"status": {"conditions": [condition]}})), PatchParams::default());
+        let nodes = Api::<Node>::all(self.client.clone());
+        while let Err(error) = nodes.patch_status(&self.node.options.name, &params, &patch).await {
+            tracing::warn!(%error, "failed to clear the condition NetworkUnavailable; retrying");
+            sleep(RETRY_INTERVAL).await;
+        }
+        pending().await
+    }
+
+    fn report_unfit(&self, error: &anyhow::Error) {
+        let message = format!("Skep cannot run this node's network: {}", skep_informer::describe(error.as_ref()));
+        tracing::error!("{message}");
+        let name = Some(self.node.options.name.clone());
+        let node = ObjectReference { kind: Some("Node".to_owned()), uid: name.clone(), name, ..Default::default() };
+        self.recorder.event(EventType::Warning, node, "Unfit", message);
+    }
+}
