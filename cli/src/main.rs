@@ -54,7 +54,6 @@ struct Args {
 }
 
 #[derive(Subcommand)]
-#[expect(clippy::large_enum_variant, reason = "a process has one")]
 enum Verb {
     /// Run a whole cluster in one process: control plane and node.
     Up(up::Args),

@@ -140,7 +140,7 @@ async fn dial(client: Client, path: String) -> Result<TokioIo<DuplexStream>> {
     }
     let connection = TokioIo::new(hyper::upgrade::on(response).await?);
     let mut socket = WebSocketStream::from_raw_socket(connection, Role::Client, None).await;
-    // An HTTP/2 server speaks first, so a command that fails can fail the connection with its error.
+    // An HTTP/2 server speaks first. Waiting for that reveals the error of a failed command.
     let settings = receive(&mut socket).await?;
     let (near, far) = tokio::io::duplex(BUFFER_BYTES);
     tokio::spawn(relay(socket, far, settings));

@@ -4,7 +4,7 @@ kind: Pod
 metadata: {name: NAME-web, labels: {app: NAME-web}}
 spec:
   terminationGracePeriodSeconds: 1
-  containers: [{name: web, image: "skep-echo:v1"}]
+  containers: [{name: web, image: "skep-echo:v1", args: [serve]}]
 ---
 apiVersion: v1
 kind: Pod
