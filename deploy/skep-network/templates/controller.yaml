@@ -20,6 +20,13 @@ spec:
       serviceAccountName: skep-network-controller
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
+      # Its token can set any Service's address.
+      affinity:
+        nodeAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              preference:
+                matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: Exists}]
       # Not all taints, or the pod would stay on a node that is drained or unreachable.
       tolerations:
         - {key: node.kubernetes.io/not-ready, operator: Exists}

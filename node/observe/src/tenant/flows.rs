@@ -137,7 +137,11 @@ fn event(scope: &Scope, mut event: v1::FlowEvent) -> Option<v1::FlowEvent> {
         ("decided", _) => is_client && is_server,
         _ => is_server || event.service.is_some(),
     };
-    if !is_server && event.service.is_none() && event.verdict() == "refused" && event.reason() != "egress_policy" {
+    if !is_server
+        && event.service.is_none()
+        && event.verdict() == "refused"
+        && !matches!(event.reason(), "egress_policy" | "unanswered")
+    {
         event.reason = None;
     }
     if let Some(end) = event.destination.as_mut().filter(|_| !is_client) {
