@@ -5,21 +5,19 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
-use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 
-use netlink_packet_sock_diag::inet::StateFlags;
 use skep_abi::{
     BACKENDS, Backend, CONFIG_DETACHED, CONFIG_DRAINING, CONFIG_INHERITS, CONFIG_JOINING, CtKind, INHERITED, Ip,
-    PROTO_UDP, PodNetns, SCOPE_EXTERNAL, SCOPE_INTERNAL, SOCK_ORIGIN, SockOrigin, Svc, SvcKey, Tuple,
+    PARKING_PORT, PROTO_UDP, PodNetns, SCOPE_EXTERNAL, SCOPE_INTERNAL, Svc, SvcKey, Tuple,
 };
 use skep_logic::{is_closed, is_hashed, snat_range};
 
 use crate::error::Context as _;
+use crate::inspect::sockets::connected_udp;
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::netfilter::{self, Flow};
-use crate::kernel::sock_diag::Query;
 use crate::kernel::stack::in_netns;
 use crate::kernel::table::Table;
 use crate::kernel::{netlink, probe};
@@ -90,7 +88,7 @@ impl Datapath {
     }
 
     /// The flows that [`Datapath::detach`] would break or move to another backend. A translated TCP
-    /// socket needs no program, and is not counted.
+    /// socket needs no program, and an unconnected UDP socket has no end, so neither is counted.
     ///
     /// # Errors
     /// Connections or sockets cannot be listed.
@@ -99,7 +97,7 @@ impl Datapath {
             return Ok(0);
         }
         let kernel = self.inspect();
-        let mut flows = everywhere(pods, || kernel.translated_udp(StateFlags::all()))?.len();
+        let mut flows = kernel.translated_udp(pods)?.len();
         kernel.visit_connections(|row, _, _| flows += usize::from(!is_closed(row.status.state)))?;
         Ok(flows)
     }
@@ -112,7 +110,7 @@ impl Datapath {
         let kernel = self.inspect();
         if self.phase() != Phase::Observing {
             self.drain()?;
-            reconnect_udp_sockets(&everywhere(pods, || kernel.translated_udp(StateFlags::ESTABLISHED))?)?;
+            reconnect_udp_sockets(&kernel.translated_udp(pods)?)?;
         }
         self.set_detached(true)?;
         self.pins.links()?.iter().try_for_each(|name| attach::detach(&self.pins, name))?;
@@ -236,14 +234,15 @@ impl Inspector {
         reconnect_udp_sockets(&everywhere(pods, || self.stale_udp_sockets(&HashSet::new()))?).map(drop)
     }
 
-    fn translated_udp(&self, states: StateFlags) -> Result<Vec<UdpSocketId>, Error> {
-        let (storage, mut found) = (self.pins.require_map(&SOCK_ORIGIN)?, Vec::new());
-        let listed = Query { storage: Some(storage.as_fd()), ..Query::new(PROTO_UDP, states) }.visit(|socket| {
-            if socket.storage::<SockOrigin>().is_some() {
-                found.push(UdpSocketId { inode: socket.0.header.inode, cookie: socket.cookie() });
-            }
-        });
-        listed.map(|()| found).context(|| "list UDP sockets".to_owned())
+    /// The UDP sockets that are parked or connected to a backend. `sock_diag` shows no storage for
+    /// UDP, so this includes those that have chosen the backend themselves.
+    fn translated_udp(&self, pods: &[PathBuf]) -> Result<Vec<UdpSocketId>, Error> {
+        let rows = MappedRows::<Backend>::open(&self.pins, &BACKENDS, false)?.load(u32::MAX).into_iter();
+        let mut peers: HashSet<_> = rows.filter(|it| it.proto == PROTO_UDP).map(|it| (it.addr, it.port)).collect();
+        let config = self.config()?;
+        peers.extend([config.node_v4, config.node_v6].map(|node| (node, PARKING_PORT)));
+        let sockets = everywhere(pods, || connected_udp().context(|| "list UDP sockets".to_owned()))?;
+        Ok(sockets.into_iter().filter(|(_, peer)| peers.contains(peer)).map(|(socket, _)| socket).collect())
     }
 }
 

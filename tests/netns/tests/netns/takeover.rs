@@ -114,7 +114,7 @@ fn flows_survive_the_takeover_and_the_way_back() {
     assert_eq!(world.datapath().phase(), Phase::Draining);
     let mut returned = open(&world, "pod1");
     own("pod2");
-    assert_eq!(on_node(&world, Datapath::dependent_flows), 6, "three UDP sockets, and three flows from outside");
+    assert_eq!(on_node(&world, Datapath::dependent_flows), 5, "two UDP sockets, and three flows from outside");
 
     on_node(&world, Datapath::detach);
     returned("pod1");
