@@ -11,6 +11,20 @@ takeover: label
 # How long a node that returns to kube-proxy waits for the connections that Skep translates. Then they break.
 drainTimeout: 3m
 
+# For the mode network.
+network:
+  # vxlan, or native if all nodes share a layer 2 network.
+  routing: vxlan
+  # none, wireguard, or wireguard-permissive while you turn it on or off.
+  encryption: none
+  # As for kube-controller-manager. With encryption, no packet to these ranges leaves in the clear.
+  clusterCIDRs: []
+  # As for kube-apiserver.
+  serviceCIDRs: [10.96.0.0/12]
+  # The container runtime's directories.
+  cniBinDir: /opt/cni/bin
+  cniConfDir: /etc/cni/net.d
+
 # The port for the kubelet's probes and for /metrics, on each node's 127.0.0.1.
 probePort: 10267
 

@@ -9,21 +9,9 @@ export KUBECONFIG=/var/lib/skep/$name/admin.kubeconfig
 trap 'tell end; wait "${loads[@]}" || true; rm -r "$work"' EXIT
 trap '[ $BASH_SUBSHELL != 0 ] || echo "failed: $BASH_COMMAND" >&2' ERR
 
-on() { tests/upstream/cluster.sh "$name" exec "$@"; }
-get() { kubectl get "$1" -o "jsonpath={$2}"; }
-tell() { echo "$1" >>"$work/commands"; }
-fails() { ! "$@"; }
-eventually() { for _ in $(seq 60); do "$@" && return; sleep 1; done; false; }
-set_values() { helm upgrade skep "$CHART" -n kube-system --reset-then-reuse-values --wait --set "$1" >/dev/null; }
 reaches() { kubectl wait node "$1" --timeout=3m --for='jsonpath={.status.conditions[?(@.type=="SkepNetwork")].reason}'="$2"; }
 
 . tests/upstream/docs.sh
-
-# load LABEL NODE [COMMAND…] tests/upstream/load.py TARGET…
-load() {
-    (tail -n+1 -f "$work/commands" || true) | on "${@:2}" | sed -u "s/^/$1: /" &
-    loads+=($!)
-}
 
 # Both proxies answer the health checks of load balancers, and name themselves.
 is_served_by() {

@@ -55,6 +55,14 @@ spec:
             - --takeover={{ .Values.takeover }}
             - --drain-timeout={{ .Values.drainTimeout }}
             {{- end }}
+            {{- if eq .Values.mode "network" }}
+            - --routing={{ .Values.network.routing }}
+            - --encryption={{ .Values.network.encryption }}
+            - --service-cidr={{ join "," .Values.network.serviceCIDRs }}
+            {{- if or .Values.network.clusterCIDRs (eq .Values.network.encryption "wireguard") }}
+            - --cluster-cidr={{ join "," .Values.network.clusterCIDRs | required "encryption needs network.clusterCIDRs" }}
+            {{- end }}
+            {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}
@@ -103,7 +111,18 @@ spec:
               mountPropagation: HostToContainer
             - name: state
               mountPath: /var/lib/skep
+            {{- if eq .Values.mode "network" }}
+            # Runtimes pass either path to the CNI plugin.
+            - {name: netns, mountPath: /run/netns, mountPropagation: HostToContainer}
+            - {name: netns, mountPath: /var/run/netns, mountPropagation: HostToContainer}
+            - {name: cni-bin, mountPath: /opt/cni/bin}
+            - {name: cni-conf, mountPath: /etc/cni/net.d}
+            {{- end }}
       volumes:
+        {{- if eq .Values.mode "network" }}
+        - {name: cni-bin, hostPath: {path: {{ quote .Values.network.cniBinDir }}, type: DirectoryOrCreate}}
+        - {name: cni-conf, hostPath: {path: {{ quote .Values.network.cniConfDir }}, type: DirectoryOrCreate}}
+        {{- end }}
         - name: bpffs
           hostPath:
             path: /sys/fs/bpf

@@ -21,6 +21,14 @@ rules:
     resources: [pods]
     verbs: [list, watch]
   {{- end }}
+  {{- if eq .Values.mode "network" }}
+  - {apiGroups: [""], resources: [namespaces], verbs: [list, watch]}
+  - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
+  - {apiGroups: [policy.networking.k8s.io], resources: [clusternetworkpolicies], verbs: [list, watch]}
+  - {apiGroups: [skep.io], resources: [nodenetworkpolicies, l2announcements, bgppeers, egressaddresses], verbs: [list, watch]}
+  # To publish and withdraw the node's WireGuard keys.
+  - {apiGroups: [""], resources: [nodes], verbs: [patch]}
+  {{- end }}
   # The condition SkepNetwork, and the label network.skep.io/serving.
   - apiGroups: [""]
     resources: [nodes/status]

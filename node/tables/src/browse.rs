@@ -108,7 +108,7 @@ pub fn browse(maps: &dyn RawMaps, wanted: &Selection<'_>) -> Result<Page, NotLis
     let (fields, names) = (maps.fields(wanted.map)?, Names::read(maps)?);
     let is_selected = select(maps, &names, wanted)?;
     let words: Vec<_> = wanted.search.split_whitespace().map(str::to_lowercase).collect();
-    // Most fields repeat from one entry to the next, so each keeps its last bytes and their matches.
+    // Most fields repeat between entries, so each keeps its last bytes and their matches.
     let searched = fields.iter().filter(|field| !matches!(field.noun(), "pad" | "seal"));
     let mut last: Vec<_> = searched.map(|field| (field, Vec::<u8>::new(), vec![false; words.len()])).collect();
     let mut is_found = |entry: &[u8]| {

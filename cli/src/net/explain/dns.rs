@@ -142,7 +142,10 @@ impl Lookup<'_> {
                 None if found.addresses.is_empty() => {}
                 None => return Answer::Found(found.addresses),
                 Some("SERVFAIL") => reason = "dns_failure",
-                Some(_) => return Answer::Failed(Box::new(refused("dns_failure", name)), Vec::new()),
+                Some(_) => {
+                    reason = "dns_failure";
+                    break;
+                }
             }
         }
         let mut why = Vec::new();
