@@ -390,7 +390,7 @@ pub(crate) struct Node {
     #[arg(long, value_name = "MAP=ENTRIES,...")]
     pub(crate) bpf_map_sizes: Option<skep_noded::MapSizes>,
     /// Source ports for masqueraded connections [default: 1024-65535].
-    #[arg(long, value_name = "FIRST-LAST", value_parser = port_range)]
+    #[arg(long, value_name = "FIRST-LAST", value_parser = port_range::<1024>)]
     pub(crate) snat_port_range: Option<RangeInclusive<u16>>,
     /// Give new pods netkit interfaces instead of veths, if the kernel has them.
     #[arg(long)]
@@ -684,9 +684,11 @@ fn conntrack_timeouts(text: &str) -> Result<skep_noded::Timeouts, String> {
     })
 }
 
-fn port_range(text: &str) -> Result<RangeInclusive<u16>, &'static str> {
+pub(crate) fn port_range<const MIN: u16>(text: &str) -> Result<RangeInclusive<u16>, String> {
     let range = text.split_once('-').and_then(|(first, last)| Some(first.parse().ok()?..=last.parse().ok()?));
-    range.filter(|it| *it.start() >= 1024 && !it.is_empty()).ok_or("expected a range within 1024-65535")
+    range
+        .filter(|it| *it.start() >= MIN && !it.is_empty())
+        .ok_or_else(|| format!("expected a range within {MIN}-65535"))
 }
 
 fn ttl_s(text: &str) -> Result<u32, String> {
@@ -777,7 +779,7 @@ mod tests {
 
     #[test]
     fn snat_ports_are_unprivileged() {
-        let parsed = ["1024-65535", "1023-2000", "2001-2000", "2000"].map(|text| port_range(text).ok());
+        let parsed = ["1024-65535", "1023-2000", "2001-2000", "2000"].map(|text| port_range::<1024>(text).ok());
         assert_eq!(parsed, [Some(1024..=65535), None, None, None]);
     }
 

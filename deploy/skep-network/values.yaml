@@ -28,6 +28,9 @@ network:
 # The port for the kubelet's probes and for /metrics, on each node's 127.0.0.1.
 probePort: 10267
 
+# The API server's --service-node-port-range, if it is not 30000-32767. Other node ports are not served.
+nodePortRange: ""
+
 # The API server's own address, e.g. https://192.0.2.10:6443. Required, because the `kubernetes` Service works only once a proxy
 # runs.
 server: ""

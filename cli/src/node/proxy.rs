@@ -1,6 +1,7 @@
 //! `skep node --only` and `--cleanup-kube-proxy`.
 
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -42,6 +43,9 @@ pub(super) struct ServiceProxy {
     /// How long a node that returns to kube-proxy waits for the connections that Skep translates.
     #[arg(long, requires = "only", default_value = "3m", value_name = "DURATION", value_parser = settings::duration)]
     drain_timeout: Duration,
+    /// The API server's --service-node-port-range [default: 30000-32767].
+    #[arg(long, requires = "only", value_name = "FIRST-LAST", value_parser = settings::port_range::<1>)]
+    node_port_range: Option<RangeInclusive<u16>>,
     /// Remove what this component left on the node. With --probe-address, then wait for a signal.
     #[arg(long, requires = "only", env = chart::REMOVE)]
     remove: bool,
@@ -94,7 +98,8 @@ pub(super) async fn run(args: &super::Args) -> Result<()> {
     }
     if args.only == Some(Only::Network) {
         let place = (args.proxy.cgroup(), args.proxy.cluster_cidr.clone(), args.proxy.probe_address);
-        return Box::pin(skep_noded::run_network(args.options()?, place, client(args)?, stop)).await;
+        let options = skep_noded::Options { node_ports: args.proxy.node_port_range.clone(), ..args.options()? };
+        return Box::pin(skep_noded::run_network(options, place, client(args)?, stop)).await;
     }
     let (name, client, began) = (args.name()?, client(args)?, Instant::now());
     loop {
@@ -156,6 +161,7 @@ async fn serve(args: &super::Args, client: &Client, stop: &CancellationToken) ->
         conntrack_timeouts: args.node.conntrack_timeouts.unwrap_or_default(),
         map_sizes: args.node.bpf_map_sizes.unwrap_or_default(),
         snat_ports: args.node.snat_port_range.clone(),
+        node_ports: args.proxy.node_port_range.clone(),
         cgroup: args.proxy.cgroup(),
         handover: handover(args),
         netns_dir: args.proxy.netns_dir.clone(),

@@ -51,6 +51,9 @@ spec:
             - --state-dir=/var/lib/skep/skep-network
             - --probe-address=127.0.0.1:{{ .Values.probePort }}
             - --keep
+            {{- with .Values.nodePortRange }}
+            - --node-port-range={{ . }}
+            {{- end }}
             {{- if ne .Values.mode "network" }}
             - --takeover={{ .Values.takeover }}
             - --drain-timeout={{ .Values.drainTimeout }}

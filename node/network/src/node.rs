@@ -138,6 +138,7 @@ impl NodeNetwork {
         options.sizes.connections = self.options.conntrack_max.unwrap_or(options.sizes.connections);
         options.sizes.by_name = self.options.map_sizes;
         options.nat_ports = self.options.snat_ports.clone().unwrap_or(options.nat_ports);
+        options.node_ports = self.options.node_ports.clone().unwrap_or(options.node_ports);
         options.addresses.clone_from(&self.options.node_ips);
         Datapath::open(&options).context("start the datapath")
     }

@@ -65,6 +65,8 @@ pub struct Options {
     pub map_sizes: MapSizes,
     /// SNAT source ports; `None` for the default.
     pub snat_ports: Option<RangeInclusive<u16>>,
+    /// The API server's range of node ports; `None` for the default.
+    pub node_ports: Option<RangeInclusive<u16>>,
     /// Where connections to Services are translated, for pods that do not choose.
     pub service_translation: ServiceTranslation,
     /// Whether pods get netkit interfaces, if the kernel has them.

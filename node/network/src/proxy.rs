@@ -77,6 +77,8 @@ pub struct ProxyOptions {
     pub map_sizes: MapSizes,
     /// SNAT source ports; `None` for the default.
     pub snat_ports: Option<RangeInclusive<u16>>,
+    /// The API server's range of node ports; `None` for the default.
+    pub node_ports: Option<RangeInclusive<u16>>,
     /// The cgroup2 directory below which sockets are translated. If `None`, the whole hierarchy.
     pub cgroup: Option<PathBuf>,
     /// The directory in which the container runtime keeps the pods' network namespaces.
@@ -127,6 +129,7 @@ impl ProxyOptions {
         options.sizes.connections = self.conntrack_max.unwrap_or(options.sizes.connections);
         options.sizes.by_name = self.map_sizes;
         options.nat_ports = self.snat_ports.clone().unwrap_or(options.nat_ports);
+        options.node_ports = self.node_ports.clone().unwrap_or(options.node_ports);
         Datapath::open(&options).context("start the datapath")
     }
 }
@@ -288,6 +291,7 @@ mod tests {
             conntrack_timeouts: Timeouts::default(),
             map_sizes: MapSizes::default(),
             snat_ports: None,
+            node_ports: None,
             cgroup: None,
             netns_dir: PathBuf::from("/run/netns"),
             healthz: ([127, 0, 0, 1], 0).into(),

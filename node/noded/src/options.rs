@@ -104,6 +104,8 @@ pub struct Options {
     pub map_sizes: MapSizes,
     /// SNAT source ports; `None` for the default.
     pub snat_ports: Option<RangeInclusive<u16>>,
+    /// The API server's range of node ports; `None` for the default.
+    pub node_ports: Option<RangeInclusive<u16>>,
     /// Where connections to Services are translated, for pods that do not choose.
     pub service_translation: ServiceTranslation,
     /// Whether pods get netkit interfaces, if the kernel has them.
@@ -183,6 +185,7 @@ impl Default for Options {
             conntrack_timeouts: Timeouts::default(),
             map_sizes: MapSizes::default(),
             snat_ports: None,
+            node_ports: None,
             service_translation: ServiceTranslation::default(),
             netkit: false,
             masquerade: true,
@@ -302,6 +305,7 @@ impl Options {
             conntrack_timeouts: self.conntrack_timeouts,
             map_sizes: self.map_sizes,
             snat_ports: self.snat_ports.clone(),
+            node_ports: self.node_ports.clone(),
             service_translation: self.service_translation,
             netkit: self.netkit,
             masquerade: self.masquerade,

@@ -73,7 +73,7 @@ impl Preflight {
         let (first, last) = (config.node_port_min, config.node_port_max);
         if let Some(it) = frontends.iter().find(|it| it.address.is_unspecified() && !(first..=last).contains(&it.port))
         {
-            let message = format!("Skep serves only the node ports {first}-{last}, and {} has {}", it.name, it.port);
+            let message = format!("{} has node port {}, outside {first}-{last}: set nodePortRange", it.name, it.port);
             report.errors.push(finding("NodePortRange", &message));
         }
         if datapath.inspect().keys(skep_abi::LINKS.name)?.is_empty() {
