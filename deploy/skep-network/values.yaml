@@ -15,6 +15,8 @@ drainTimeout: 3m
 network:
   # vxlan, or native if all nodes share a layer 2 network.
   routing: vxlan
+  # The tunnel's UDP port. A change interrupts pods' traffic between nodes until all have it.
+  tunnelPort: 8472
   # none, wireguard, or wireguard-permissive while you turn it on or off.
   encryption: none
   # As for kube-controller-manager. With encryption, no packet to these ranges leaves in the clear.

@@ -49,7 +49,7 @@ pub(super) async fn run(cx: &Context, file: Option<&Path>) -> Result<ExitCode> {
     while let Some((node, files)) = answers.next().await {
         let files = files.unwrap_or_else(|error| {
             cx.report_missing(&node, &error);
-            vec![("errors.txt".to_owned(), format!("{error:#}\n"))]
+            vec![("errors.txt".to_owned(), crate::describe(&error) + "\n")]
         });
         for (file, text) in files {
             let mut header = tar::Header::new_gnu();
@@ -75,7 +75,7 @@ async fn files(source: &Source, is_remote: bool) -> Result<Vec<(String, String)>
     let (mut files, mut errors) = (Vec::new(), String::new());
     let mut add = |name: &str, answer: Result<String>| match answer {
         Ok(json) => files.push((format!("{name}.json"), json)),
-        Err(error) => errors += &format!("{name}: {error:#}\n"),
+        Err(error) => errors += &format!("{name}: {}\n", crate::describe(&error)),
     };
     let maps: Vec<v1::Map> = source.get("map", &[]).await.unwrap_or_default();
     // These names come from the node, and become file names.

@@ -60,6 +60,7 @@ spec:
             {{- end }}
             {{- if eq .Values.mode "network" }}
             - --routing={{ .Values.network.routing }}
+            - --tunnel-port={{ .Values.network.tunnelPort }}
             - --encryption={{ .Values.network.encryption }}
             - --service-cidr={{ join "," .Values.network.serviceCIDRs }}
             {{- if or .Values.network.clusterCIDRs (eq .Values.network.encryption "wireguard") }}
