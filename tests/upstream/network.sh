@@ -103,6 +103,7 @@ tell end
 for each in "${loads[@]}"; do wait "$each"; done
 loads=()
 
+tests/upstream/access.sh
 tests/upstream/network-cluster.sh "$name"
 
 echo "== Native routing"

@@ -80,6 +80,7 @@ start_load
 before=$(traces)
 
 docs Observe
+tests/upstream/access.sh
 docs "Take over" 1
 is_served_by 2 tables
 

@@ -1,0 +1,71 @@
+{{- /* All nodes share one service account. This limits a token to the node of its pod (ADR 352). */}}
+{{- $labels := list "network.skep.io/serving" }}
+{{- $annotations := list }}
+{{- $conditions := list "SkepNetwork" }}
+{{- if eq .Values.mode "network" }}
+{{- $annotations = list "network.skep.io/wireguard-key-0" "network.skep.io/wireguard-key-1" "network.skep.io/wireguard-rotate" }}
+{{- $conditions = append $conditions "NetworkUnavailable" }}
+{{- end }}
+{{- range $resource := list "nodes" "leases" }}
+{{- if or (eq $resource "nodes") (eq $.Values.mode "network") }}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: skep-network-{{ $resource }}
+spec:
+  matchConditions:
+    - name: daemon
+      expression: request.userInfo.username == 'system:serviceaccount:{{ $.Release.Namespace }}:skep-network'
+  variables:
+    - name: node
+      expression: request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([''])[0]
+  {{- if eq $resource "nodes" }}
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [nodes, nodes/status]}
+  validations:
+    - expression: object.metadata.name == variables.node
+      message: a daemon may change only its own Node
+    {{- range $path, $allowed := dict
+      "spec" (list)
+      "status" (list "conditions")
+      "metadata" (list "labels" "annotations" "managedFields")
+      "metadata.?labels" $labels
+      "metadata.?annotations" $annotations }}
+    - expression: >-
+        [[object, oldObject].map(it, dyn(it).?{{ $path }}.orValue({}))].all(pair, pair.all(side, side.all(key,
+        key in {{ toJson $allowed }} || key in pair[0] && key in pair[1] && pair[0][key] == pair[1][key])))
+      message: a daemon may not make this change to {{ replace "?" "" $path }}
+    {{- end }}
+    - expression: >-
+        [[object, oldObject].map(it, dyn(it).?status.?conditions.orValue([]))].all(pair, pair.all(side, side.all(one,
+        one.type in {{ toJson $conditions }} || one in pair[0] && one in pair[1])))
+      message: a daemon may change no conditions but {{ join " and " $conditions }}
+  {{- else }}
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: {kubernetes.io/metadata.name: kube-node-lease}
+    resourceRules:
+      - {apiGroups: [coordination.k8s.io], apiVersions: [v1], operations: [CREATE, UPDATE, DELETE], resources: [leases]}
+  validations:
+    # Any node deletes the Lease of an address whose holder has failed.
+    - expression: >-
+        variables.node != '' && (request.name == 'heartbeat.skep.io.' + variables.node ||
+        request.name.startsWith('address.skep.io.') && request.operation != 'UPDATE')
+      message: a daemon may only write its own heartbeat, and create or delete the Leases of addresses
+    - expression: >-
+        request.operation == 'DELETE' ||
+        object.spec.?holderIdentity.orValue('') == variables.node && !has(object.metadata.finalizers)
+      message: a daemon's Lease must have its own node as the holder, and no finalizers
+  {{- end }}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: skep-network-{{ $resource }}
+spec:
+  policyName: skep-network-{{ $resource }}
+  validationActions: [Deny]
+{{- end }}
+{{- end }}
