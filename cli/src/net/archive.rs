@@ -1,7 +1,7 @@
 //! Answers for nodes from the archive of `skep net bugreport`. The archive is untrusted, and is
 //! never unpacked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr};
@@ -94,13 +94,21 @@ impl Archive {
         if verdicts.is_empty() {
             verdicts.extend(&VERDICTS[..3]);
         }
+        // A flow that was seen after its translation has no Service.
+        let services = if wanted.service.is_empty() { Vec::new() } else { self.rows::<v1::Service>("service")? };
+        let backends = services.iter().filter(|it| is_service(&it.name, &wanted.service)).flat_map(|it| &it.backends);
+        let backends: BTreeSet<_> = backends.map(|it| (it.address.as_str(), it.port)).collect();
+        let has_service = |event: &v1::FlowEvent| match &event.service {
+            Some(service) => is_service(service, &wanted.service),
+            None => event.destination.as_ref().is_some_and(|to| backends.contains(&(to.ip(), to.port()))),
+        };
         let oldest_s = self.written_s.saturating_sub(wanted.since_s.into());
         let mut events: Vec<v1::FlowEvent> = self.rows("flows")?;
         events.retain(|event| {
             let mut ends = event.source.iter().chain(&event.destination);
             verdicts.contains(&event.verdict())
                 && event.time().parse::<jiff::Timestamp>().is_ok_and(|at| at.as_second().unsigned_abs() >= oldest_s)
-                && (wanted.service.is_empty() || is_service(event.service(), &wanted.service))
+                && (wanted.service.is_empty() || has_service(event))
                 && (wanted.port == 0 || event.destination.as_ref().is_some_and(|end| end.port() == wanted.port))
                 && (wanted.pod.is_empty() || ends.any(|end| end.pod() == wanted.pod || end.ip() == wanted.pod))
         });
