@@ -33,21 +33,26 @@ fn start_kube_proxy(world: &World) {
 
 fn restart(world: &mut World) {
     world.datapath = None;
-    let options = Options { foreign_pods: true, starts_detached: true, ..world.options() };
+    let options = Options { foreign_pods: true, starts_detached: true, nat_ports: 20_000..=20_007, ..world.options() };
     world.datapath = Some(world.node.enter(|| Datapath::open(&options)).unwrap().unwrap());
     let pods: Vec<_> = world.pods.iter().map(|pod| pod.address.into()).collect();
     on_node(world, |datapath, _| {
         datapath.set_node_addresses(&[NODE.into()])?;
         datapath.sync_foreign_pods(&pods)?;
-        datapath.sync_links(&[LinkSpec {
-            ifindex: nix::net::if_::if_nametoindex("uplink").unwrap(),
-            addresses: vec![NODE.into()],
-            gateway_v6: None,
-            is_veth: true,
-            is_secondary: false,
-            has_containers: false,
-        }])
+        datapath.sync_links(&[link("uplink", NODE)])
     });
+}
+
+fn link(name: &str, address: Ipv4Addr) -> LinkSpec {
+    let (ifindex, addresses) = (nix::net::if_::if_nametoindex(name).unwrap(), vec![address.into()]);
+    LinkSpec {
+        ifindex,
+        addresses,
+        gateway_v6: None,
+        is_veth: true,
+        is_secondary: address != NODE,
+        has_containers: false,
+    }
 }
 
 fn observing() -> World {
@@ -140,4 +145,33 @@ fn a_sidecar_sees_cluster_ips_and_reaches_their_backends() {
     assert_eq!(call(&pod.netns).0, "pod0");
     on_node(&world, |datapath, pods| datapath.sync_per_packet_pods(pods, &HashSet::new()));
     assert_eq!(call(&pod.netns).0, "pod2");
+}
+
+#[test]
+fn both_proxies_share_the_snat_ports_of_a_tunnel() {
+    // Pod 1 stands for a backend on another node.
+    let (world, tunnel) = (observing(), Ipv4Addr::new(10, 42, 1, 0));
+    world.node.ip(&["address", "add", &tunnel.to_string(), "dev", "veth1"]).unwrap();
+    set_backends(&world, &world.backends()[1..2]);
+    on_node(&world, |datapath, _| datapath.sync_foreign_pods(&[]));
+    on_node(&world, |datapath, _| datapath.sync_links(&[link("uplink", NODE), link("veth1", tunnel)]));
+    nft(&world.node, "add chain ip kube-proxy post { type nat hook postrouting priority srcnat; }");
+    let connect = |netfilter_port: u16| {
+        nft(&world.node, &format!("insert rule ip kube-proxy post meta l4proto udp snat to {tunnel}:{netfilter_port}"));
+        let socket = world.outside(|| datagrams_at(&world.client, 0, NODE_PORT));
+        (ask(&socket).unwrap().1, socket)
+    };
+    let inherited = [20_000, 20_001, 20_002].map(connect);
+    on_node(&world, |datapath, pods| datapath.serve(pods, &HashSet::new()));
+    for _ in 0..12 {
+        let kernel = world.datapath().inspect();
+        assert!(connect(1).0.port() > 20_002);
+        kernel.delete_connections(&kernel.connections().unwrap()).unwrap();
+    }
+    let own = connect(1);
+    world.datapath().drain().unwrap();
+    let colliding = connect(own.0.port());
+    for (source, socket) in inherited.into_iter().chain([own, colliding]) {
+        assert_eq!(ask(&socket).unwrap().1, (tunnel, source.port()).into());
+    }
 }
