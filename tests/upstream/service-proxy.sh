@@ -16,7 +16,7 @@ reaches() { kubectl wait node "$1" --timeout=3m --for='jsonpath={.status.conditi
 # Both proxies answer the health checks of load balancers, and name themselves.
 is_served_by() {
     for port in 10256 "$(get service/load-local .spec.healthCheckNodePort)"; do
-        on "$1" curl -sfo /dev/null "127.0.0.1:$port/healthz" || return
+        on "$1" curl -sfo /dev/null "$(get "node/$name-$1.example" ".status.addresses[0].address"):$port/healthz" || return
     done
     on "$1" curl -s 127.0.0.1:10249/proxyMode | grep -q "$2"
 }
@@ -82,14 +82,14 @@ before=$(traces)
 docs Observe
 tests/upstream/access.sh
 docs "Take over" 1
-is_served_by 2 tables
+eventually is_served_by 2 tables
 
 echo "== A node on which Skep cannot start keeps kube-proxy"
 set_values 'extraArgs={--interface=lo},maxUnavailable=100%'
 reaches "$NODE" Unfit
 kubectl label node "$NODE" network.skep.io/service-proxy=skep
 serves_changes
-is_served_by 2 tables
+eventually is_served_by 2 tables
 kubectl get events --field-selector reason=Unfit | grep 'not a valid external interface'
 kubectl label node "$NODE" network.skep.io/service-proxy-
 set_values extraArgs=null
@@ -98,7 +98,7 @@ reaches "$NODE" Observing
 docs "Take over" 2
 tell open
 eventually is_served_by 2 ebpf
-is_served_by 1 tables
+eventually is_served_by 1 tables
 docs "Take over" 3
 tell open
 serves_changes
