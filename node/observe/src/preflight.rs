@@ -99,8 +99,7 @@ impl Preflight {
     /// `has_rules` is whether nftables has kube-proxy's rules.
     fn judge_kube_proxy(&mut self, has_rules: bool, has_legacy_nat: bool) {
         let Some(proxy) = &self.kube_proxy else {
-            let message =
-                "kube-proxy does not answer at 127.0.0.1:10249; check that it uses neither IPVS nor iptables-legacy";
+            let message = "kube-proxy does not answer at 127.0.0.1:10249; do not take over if it uses IPVS or iptables-legacy, because the way back would never finish";
             return self.warnings.extend((has_rules || has_legacy_nat).then(|| finding("KubeProxyUnknown", message)));
         };
         let is_legacy = proxy.mode == "iptables" && !has_rules && has_legacy_nat;
