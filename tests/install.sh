@@ -47,7 +47,7 @@ step "install the packages"
 documented package first
 documented archive second
 documented package third
-on first 'test -s /usr/share/man/man1/skep-install-node.1.gz; grep -q uninstall /usr/share/bash-completion/completions/skep'
+on first 'test -s /usr/share/man/man1/skep-install-node.1.gz; grep -q __complete /usr/share/bash-completion/completions/skep'
 for name in first second; do refused $name 'skep bench report /missing' /missing; done
 refused first 'skep install server --set node.max-pod=9' 'unknown setting node.max-pod'
 refused first 'skep install server --set server.advertise=192.0.2.99:6443' 'cannot listen on 192.0.2.99:6443'

@@ -121,7 +121,9 @@ mod tests {
             let text = std::fs::read_to_string(&path).unwrap().replace("\\\n", " ");
             let blocks = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
             for line in blocks.flat_map(str::lines).filter_map(|line| line.split(" #").next()) {
-                let mut words = line.split_whitespace().skip_while(|word| *word != "skep");
+                // Helm's release is also called skep.
+                let words = line.split_whitespace().take_while(|word| *word != "helm");
+                let mut words = words.skip_while(|word| *word != "skep");
                 count += usize::from(words.next().is_some());
                 assert_eq!(unknown(&command, words), None, "{}: {line}", path.display());
             }

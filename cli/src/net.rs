@@ -76,7 +76,7 @@ pub(crate) struct NetArgs {
     /// Poll every second and print changes, until interrupted.
     #[arg(short, long, global = true)]
     watch: bool,
-    /// Sort rows by a field of the JSON output, e.g. name or '{.backends[0].address}'.
+    /// Sort rows by a field of the JSON output, e.g. name or `{.backends[0].address}`.
     #[arg(long, global = true, value_name = "JSONPATH")]
     sort_by: Option<JsonPath>,
     #[command(flatten)]

@@ -99,7 +99,7 @@ pub(super) enum Noun {
 pub(super) enum Lookup {
     /// List all entries.
     List,
-    /// Show entries by [NAMESPACE/]NAME[:PORT], svc/NAME, deploy/NAME, ADDRESS, ADDRESS:PORT,
+    /// Show entries by `[NAMESPACE/]NAME[:PORT]`, svc/NAME, deploy/NAME, ADDRESS, ADDRESS:PORT,
     /// ADDRESS:PORT/PROTOCOL, or identity ID.
     Get {
         /// The name, address or ID to look up.
@@ -128,7 +128,7 @@ pub(super) enum Policy {
 pub(super) enum Service {
     /// List all Services.
     List,
-    /// Show Services by [NAMESPACE/]NAME[:PORT], svc/NAME, deploy/NAME, ADDRESS, ADDRESS:PORT or
+    /// Show Services by `[NAMESPACE/]NAME[:PORT]`, svc/NAME, deploy/NAME, ADDRESS, ADDRESS:PORT or
     /// ADDRESS:PORT/PROTOCOL.
     Get {
         /// The name or address to look up.

@@ -19,7 +19,18 @@ const SECTIONS: [(&str, &[&str]); 6] = [
     ("API requests and objects", &["control", "lib/clock", "lib/json"]),
     (
         "Network",
-        &["lib/netmodel", "lib/httproute", "node/bpf", "node/tables", "node/dns", "node/ingress", "node/network"],
+        &[
+            "lib/netmodel",
+            "lib/netcheck",
+            "lib/netstream",
+            "node/observe",
+            "lib/httproute",
+            "node/bpf",
+            "node/tables",
+            "node/dns",
+            "node/ingress",
+            "node/network",
+        ],
     ),
     ("Pods and volumes", &["lib", "node"]),
 ];

@@ -13,7 +13,7 @@ const OWNED: &[(&str, &[&str])] = &[
     ("aya-log", &["skep-bpf"]),
     ("openraft", &["skep-raft"]),
     ("rocksdb", &["skep-raft"]),
-    ("rtnetlink", &["skep-cni"]),
+    ("rtnetlink", &["skep-bpf", "skep-cni"]),
 ];
 
 /// Crates that a pure crate must not use: clocks, randomness, files, sockets, tasks.

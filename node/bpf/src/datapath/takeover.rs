@@ -42,6 +42,7 @@ pub enum Phase {
 struct Address {
     ip: IpAddr,
     cookie: u64,
+    ifindex: u32,
     /// The other end of its interface, if that is a veth.
     peer: Option<u32>,
 }
@@ -150,8 +151,10 @@ impl Datapath {
         }
         let (mut veths, mut missing, own) = (HashMap::new(), wanted.clone(), probe::netns_cookie()?);
         let pods = if wanted.is_empty() { &[] } else { pods };
-        for Address { ip, cookie, peer } in everywhere(pods, addresses)? {
-            if let Some(ifindex) = peer.filter(|_| cookie != own && wanted.contains(&ip)) {
+        for Address { ip, cookie, ifindex, peer } in everywhere(pods, addresses)? {
+            // A pod with NET_ADMIN can have a veth that does not end on the node.
+            let is_here = |peer: &u32| netlink::veth_peer(*peer) == Some(ifindex);
+            if let Some(ifindex) = peer.filter(|_| cookie != own && wanted.contains(&ip)).filter(is_here) {
                 veths.insert(cookie, ifindex);
                 missing.remove(&ip);
             }
@@ -265,7 +268,7 @@ fn addresses() -> Result<Vec<Address>, Error> {
         let (address, ifindex) = (it.address?, attach::link_index(&it.interface_name).ok()?);
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
         let ip = v4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))?;
-        Some(Address { ip, cookie, peer: netlink::veth_peer(ifindex) })
+        Some(Address { ip, cookie, ifindex, peer: netlink::veth_peer(ifindex) })
     };
     Ok(nix::ifaddrs::getifaddrs().context(|| "list addresses".to_owned())?.filter_map(decode).collect())
 }
