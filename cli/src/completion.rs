@@ -131,6 +131,10 @@ impl<'a> Line<'a> {
                 return Some(["table", "wide", "json", "yaml", "jsonpath="].map(String::from).into());
             }
             ("map", _) => return Some(skep_abi::MAPS.iter().map(|map| map.name.to_owned()).collect()),
+            ("kind", ["net", "wait"]) if word.contains('/') => Names::Namespaced("services"),
+            ("kind", ["net", "wait"]) => {
+                return Some(["service", "policy", "cluster-policy", "node-policy"].map(String::from).into());
+            }
             ("context", _) => Names::Contexts,
             ("namespace", _) => Names::Global("namespaces"),
             ("node", _) | ("target", ["net", .., "ipcache", _]) => Names::Global("nodes"),

@@ -29,6 +29,10 @@ const TRAFFIC_BY: [&str; 5] = ["service", "workload", "zone", "pair", "connectio
 /// The file cannot be written.
 pub(super) async fn run(cx: &Context, file: Option<&Path>) -> Result<ExitCode> {
     let mut nodes = cx.sources().await?;
+    anyhow::ensure!(
+        !nodes.iter().any(|(_, source)| source.is_tenant()),
+        "a bug report is about whole nodes, and requires the permission to get nodes/proxy"
+    );
     let mut name = directory("cluster");
     if let ([(node, source)], false) = (nodes.as_mut_slice(), cx.is_cluster()) {
         *node = source.status().await.map(|status| status.node).unwrap_or_default();

@@ -18,11 +18,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Arguments of `skep net wait`.
 #[derive(clap::Args)]
 pub(super) struct WaitArgs {
-    /// The kind of object.
-    kind: Kind,
+    /// The kind: service (svc), policy (netpol), cluster-policy (cnp) or node-policy (nnp).
+    /// KIND/NAME, such as svc/web, replaces both arguments.
+    kind: String,
     /// NAMESPACE/NAME, or NAME in the kubeconfig's namespace.
     #[arg(value_name = "NAME")]
-    target: String,
+    target: Option<String>,
     /// Wait for the object's deletion instead.
     #[arg(long)]
     deleted: bool,
@@ -37,6 +38,7 @@ enum Kind {
     #[value(alias = "svc")]
     Service,
     /// A NetworkPolicy.
+    #[value(alias = "netpol", alias = "networkpolicy")]
     Policy,
     /// A ClusterNetworkPolicy.
     #[value(alias = "cnp")]
@@ -44,6 +46,18 @@ enum Kind {
     /// A NodeNetworkPolicy.
     #[value(alias = "nnp")]
     NodePolicy,
+}
+
+impl WaitArgs {
+    fn object(&self) -> Result<(Kind, &str)> {
+        let (kind, name) = match &self.target {
+            Some(name) => (self.kind.as_str(), name.as_str()),
+            None => self.kind.split_once('/').context("give a kind and a name, such as svc/web")?,
+        };
+        let known = <Kind as clap::ValueEnum>::from_str(kind, true).ok();
+        let unknown = || format!("unknown kind {kind:?}: expected service, policy, cluster-policy or node-policy");
+        Ok((known.with_context(unknown)?, name))
+    }
 }
 
 pub(super) async fn lag(cx: &Context) -> Result<ExitCode> {
@@ -60,11 +74,12 @@ pub(super) async fn history(cx: &Context, target: &str) -> Result<ExitCode> {
 pub(super) async fn wait(cx: &Context, args: &WaitArgs) -> Result<ExitCode> {
     let (client, began) = (cx.client()?, Instant::now());
     let mut shown = None;
-    let name = match args.kind {
-        Kind::ClusterPolicy | Kind::NodePolicy => args.target.clone(),
-        Kind::Service | Kind::Policy => full_name(cx, &args.target)?,
+    let (kind, target) = args.object()?;
+    let name = match kind {
+        Kind::ClusterPolicy | Kind::NodePolicy => target.to_owned(),
+        Kind::Service | Kind::Policy => full_name(cx, target)?,
     };
-    let (kind, resource) = match args.kind {
+    let (kind, resource) = match kind {
         Kind::Service => ("Service", "services"),
         Kind::Policy => ("NetworkPolicy", "networkpolicies"),
         Kind::ClusterPolicy => ("ClusterNetworkPolicy", "clusternetworkpolicies"),

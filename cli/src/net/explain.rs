@@ -8,7 +8,7 @@ mod live;
 mod route;
 
 use std::fmt::Write as _;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -100,7 +100,7 @@ pub(super) async fn run(cx: &Context, args: &ExplainArgs) -> Result<ExitCode> {
     let legs = Vec::from_iter(to.failure.take().into_iter().chain(legs).chain(onward.iter().flatten().cloned()));
     cx.out.one(&legs, |legs| Text::Plain(text(legs)))?;
     if let Err(error) = onward {
-        warn(&format!("failed to follow the request through the ingress proxy: {error:#}"));
+        warn(&format!("failed to follow the request through the ingress proxy: {}", crate::describe(&error)));
         return Ok(ExitCode::from(EXIT_PARTIAL));
     }
     Ok(exit_code(&legs))
@@ -118,7 +118,8 @@ async fn simulate(
     if let Some(service) = steps.find_map(|step| step.decision.strip_prefix("Service ")).map(str::to_owned) {
         add_causes(cx, &mut legs, &service).await;
     }
-    if let Some(Leg { answer, .. }) = legs.first_mut() {
+    if let Some(Leg { answer, causes }) = legs.first_mut() {
+        causes.extend(other_ports(&client.node, answer).await);
         answer.steps.splice(..0, to.steps.iter().cloned());
         if let Some((address, protocol)) = to.address.and(answer.destination.split_once(' '))
             && !to.title.starts_with(address)
@@ -178,7 +179,7 @@ async fn ask_next_nodes(cx: &Context, first: Option<&v1::Outcome>) -> Vec<v1::Ex
             Ok(answer) => answers.push(answer),
             // The last response tells the user how to continue.
             Err(error) => {
-                warn(&format!("failed to query node {}: {error:#}", outcome.next.escape_debug()));
+                warn(&format!("failed to query node {}: {}", outcome.next.escape_debug(), crate::describe(&error)));
                 break;
             }
         }
@@ -200,6 +201,17 @@ async fn add_causes(cx: &Context, legs: &mut [Leg], service: &str) {
     {
         last.causes.extend(causes(cx, service).await);
     }
+}
+
+/// The ports of a Service that was asked for one that it lacks.
+async fn other_ports(node: &Source, answer: &v1::Explanation) -> Option<String> {
+    let asked: SocketAddr = answer.outcome.as_ref().filter(|it| it.reason == "rejected")?.destination.parse().ok()?;
+    let mut rows = node.services(true).await.ok()?;
+    rows.retain(|row| row.port != 0 && row.address.parse::<IpAddr>() == Ok(asked.ip()));
+    let name = rows.first()?.name.split([':', ' ']).next()?;
+    let mut ports = Vec::from_iter(rows.iter().map(|row| format!("{}/{}", row.port, row.protocol)));
+    ports.dedup();
+    Some(format!("Service {name} has only {}: connect there, or add the port to the Service", ports.join(", ")))
 }
 
 /// The mistakes in the Service with whose `namespace/name` a text begins.

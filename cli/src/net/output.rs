@@ -159,7 +159,7 @@ impl Printer {
         let Some(path) = &self.sort_by else { return Ok(rows.into_iter().collect()) };
         let mut keyed = Vec::new();
         for row in rows {
-            let value = serde_json::to_value(&row).context("encode as JSON")?;
+            let value = with_metadata(serde_json::to_value(&row).context("encode as JSON")?);
             keyed.push((path.find(&value).first().copied().cloned(), row));
         }
         let is_found = keyed.is_empty() || keyed.iter().any(|(key, _)| key.is_some());
@@ -229,6 +229,15 @@ pub(super) fn warn(message: &str) {
     eprintln!("skep: {}", super::table::printable(message));
 }
 
+/// Adds `.metadata.name` and `.metadata.namespace`, by which users of kubectl sort.
+fn with_metadata(mut row: Value) -> Value {
+    let named = ["name", "service", "pod"].into_iter().find_map(|field| row[field].as_str()?.split_once('/'));
+    if let Some(metadata) = named.map(|(namespace, name)| serde_json::json!({"namespace": namespace, "name": name})) {
+        row["metadata"] = metadata;
+    }
+    row
+}
+
 /// Orders null first, then numbers and addresses by value, and all else as text.
 pub(super) fn compare(a: &Value, b: &Value) -> Ordering {
     let address = |text: &str| text.split('/').next()?.parse::<std::net::IpAddr>().ok();
@@ -268,5 +277,11 @@ mod tests {
         assert_eq!(sort(".port").unwrap()[0], rows[1]);
         assert_eq!(sort("{.ip}").unwrap()[0], rows[1]);
         sort("prot").unwrap_err();
+    }
+
+    #[test]
+    fn rows_sort_by_the_name_of_their_object() {
+        let out = Printer::new(Format::Json, Some(".metadata.name".parse().unwrap()), false);
+        assert_eq!(out.sorted([json!({"name": "a/web"}), json!({"name": "b/db"})]).unwrap()[0]["name"], "b/db");
     }
 }

@@ -34,7 +34,7 @@ pub(super) struct RemoteNode {
     client: Client,
     name: String,
     /// The namespace of a user who has only `pods/network`.
-    tenant: Option<String>,
+    pub(super) tenant: Option<String>,
 }
 
 impl RemoteNode {

@@ -34,6 +34,11 @@ pub(super) enum Source {
 }
 
 impl Source {
+    /// Whether the node answers only for one namespace.
+    pub(super) fn is_tenant(&self) -> bool {
+        matches!(self, Self::Remote(node) if node.tenant.is_some())
+    }
+
     /// # Errors
     /// The node is not running and left no pinned maps.
     pub(super) async fn open(socket: Option<&Path>, name: Option<&str>) -> Result<Self> {

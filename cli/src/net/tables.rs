@@ -114,7 +114,9 @@ pub(super) async fn service(cx: &Context, verb: &Service) -> Result<ExitCode> {
             };
             let found = cx.collect(read).await?;
             let code = show_found(cx, "service", Some(target), &found, table::service_details)?;
-            if cx.out.takes_remarks() {
+            if found.rows.is_empty() {
+                eprintln!("skep: check the namespace (-n); headless and ExternalName Services exist only in DNS");
+            } else if cx.out.takes_remarks() {
                 super::check::diagnose(cx, &found.rows).await;
             }
             Ok(code)

@@ -18,6 +18,14 @@ const GATEWAY_API: &str = "/apis/gateway.networking.k8s.io/v1";
 
 /// The legs after a connection that began on the node `first`. None unless it ends at a proxy.
 pub(super) async fn onward(cx: &Context, first: &Source, legs: &[Leg], url: &str) -> Result<Vec<Leg>> {
+    let end = legs.last().and_then(|leg| leg.answer.outcome.as_ref());
+    if first.is_tenant()
+        && end.is_some_and(|end| end.verdict == "forwarded" && !end.receiver.contains('/'))
+        && let Ok(parsed) = url::Url::parse(url)
+        && let Some((object, _)) = published(cx, parsed.host_str().unwrap_or_default()).await
+    {
+        anyhow::bail!("this requires nodes/proxy; for {object}, run skep net check, or explain its backend Service");
+    }
     let Some((last, client, proxy)) = legs.last().and_then(|leg| arrival(&leg.answer)) else { return Ok(Vec::new()) };
     let node = if legs.len() == 1 { first.clone() } else { cx.node(last).await? };
     let (port, address) = (proxy.port().to_string(), client.ip().to_string());

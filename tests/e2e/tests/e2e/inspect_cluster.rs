@@ -42,7 +42,7 @@ fn nodes_answer_together() -> Result<()> {
         Ok(rows.iter().map(|row| row[field].clone()).collect())
     };
     net("wait service svc/echo")?;
-    net("wait service near")?;
+    net("wait svc/near")?;
 
     assert_eq!(column("service get svc/echo", "nodes")?, json!([[one, two]]));
     assert_eq!(column("service get near --sort-by nodes", "nodes")?, json!([[one], [two]]));
