@@ -167,7 +167,7 @@ impl Merged {
                 }
                 batch = self.events.next() => match batch {
                     Some((_, Ok(batch))) => self.waiting.add(batch, Instant::now()),
-                    Some((node, Err(error))) => warn(&format!("node {node}: {error:#}")),
+                    Some((node, Err(error))) => warn(&format!("node {node}: {}", crate::describe(&error))),
                     None => bail!("lost the connection to all nodes"),
                 },
             }

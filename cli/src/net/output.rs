@@ -162,8 +162,12 @@ impl Printer {
             let value = with_metadata(serde_json::to_value(&row).context("encode as JSON")?);
             keyed.push((path.find(&value).first().copied().cloned(), row));
         }
-        let is_found = keyed.is_empty() || keyed.iter().any(|(key, _)| key.is_some());
-        ensure!(is_found, "no row has the field of --sort-by: see the fields with -o json");
+        if let Some((_, first)) = keyed.first() {
+            let first = serde_json::to_value(first).context("encode as JSON")?;
+            let fields = Vec::from_iter(first.as_object().into_iter().flatten().map(|(name, _)| name.as_str()));
+            let is_found = keyed.iter().any(|(key, _)| key.is_some());
+            ensure!(is_found, "no row has the field of --sort-by: choose from {}", fields.join(", "));
+        }
         keyed.sort_by(|a, b| compare(a.0.as_ref().unwrap_or(&Value::Null), b.0.as_ref().unwrap_or(&Value::Null)));
         Ok(keyed.into_iter().map(|(_, row)| row).collect())
     }
@@ -276,7 +280,7 @@ mod tests {
         let sort = |path: &str| Printer::new(Format::Json, Some(path.parse().unwrap()), false).choose(rows.to_vec());
         assert_eq!(sort(".port").unwrap()[0], rows[1]);
         assert_eq!(sort("{.ip}").unwrap()[0], rows[1]);
-        sort("prot").unwrap_err();
+        assert!(sort("prot").unwrap_err().to_string().contains("port"));
     }
 
     #[test]

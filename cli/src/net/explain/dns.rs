@@ -56,7 +56,9 @@ impl Lookup<'_> {
         }
         let node: NodeDns = match self.client.node.get("resolver", &[]).await {
             Ok(node) => node,
-            Err(error) => return Answer::Unknown(format!("the node's DNS settings are unknown: {error:#}")),
+            Err(error) => {
+                return Answer::Unknown(format!("the node's DNS settings are unknown: {}", crate::describe(&error)));
+            }
         };
         let conf = self.settings(&node);
         let mut answer = Answer::Failed(Box::new(refused("no_dns_server", name)), Vec::new());
@@ -127,7 +129,7 @@ impl Lookup<'_> {
                 {
                     return self.read_services(&candidates, node).await;
                 }
-                Err(error) => return Answer::Unknown(format!("cannot send DNS queries: {error:#}")),
+                Err(error) => return Answer::Unknown(format!("cannot send DNS queries: {}", crate::describe(&error))),
             };
             // The node's server follows the search list itself, and answers with an alias.
             let is_searched = found.aliases.first().is_some_and(|alias| candidates.contains(alias));

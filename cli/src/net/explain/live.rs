@@ -53,7 +53,9 @@ pub(super) async fn follow(cx: &Context, client: &Client, to: &Destination) -> R
     let mut nodes = Vec::new();
     match timeout(NODE_TIMEOUT, flows_of_others(cx, &own, &wanted)).await {
         Ok(Ok(others)) => nodes.extend(others),
-        Ok(Err(error)) => warn(&format!("failed to watch other nodes; tracing only {own}: {error:#}")),
+        Ok(Err(error)) => {
+            warn(&format!("failed to watch other nodes; tracing only {own}: {}", crate::describe(&error)))
+        }
         Err(_) => warn(&format!("the API server is not responding; tracing only node {own}")),
     }
     // Watch this node last, so that the other nodes see the whole connection.
@@ -118,7 +120,7 @@ async fn flows_of_others(cx: &Context, own: &str, wanted: &v1::WatchFlowsRequest
     nodes.retain(|(name, _)| name != own);
     let watch = async |source: &Source| source.watch_flows(wanted.clone()).await;
     let answers: Vec<_> = ask(&nodes, &watch).collect().await;
-    let report = |error: &anyhow::Error| warn(&format!("{error:#}"));
+    let report = |error: &anyhow::Error| warn(&crate::describe(error));
     Ok(answers.into_iter().filter_map(|(name, batches)| Some((name, batches.inspect_err(report).ok()?))).collect())
 }
 
