@@ -111,6 +111,8 @@ kubectl -n kube-system rollout status daemonset/skep-network
 kubectl -n kube-system patch daemonset kube-proxy --patch 'spec: {template: {spec: {nodeSelector: {absent: "true"}}}}'
 fails helm uninstall skep -n kube-system
 kubectl -n kube-system logs job/skep-network-uninstall | grep 'refusing to uninstall'
+docs Uninstall 2
+docs Upgrade
 kubectl wait nodes --all --for=condition=SkepNetwork
 kubectl -n kube-system patch daemonset kube-proxy --patch 'spec: {template: {spec: {nodeSelector: {absent: null}}}}'
 serves_changes

@@ -49,7 +49,7 @@ pub(super) async fn uninstall(client: Client, handover: Option<Handover>) -> Res
 async fn hand_back(nodes: &Api<Node>, handover: Handover) -> Result<()> {
     ensure!(
         handover.serve != Serve::Always,
-        "Skep is the only proxy: install kube-proxy, and upgrade to mode=observe first"
+        "Skep is the only proxy: run helm rollback, install kube-proxy, and set mode=observe"
     );
     let in_state = async |states: &[ProxyState]| {
         let reason = |node: &Node| condition(node, PROXY_CONDITION)?.reason.clone();

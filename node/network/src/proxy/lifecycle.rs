@@ -22,6 +22,8 @@ use crate::proxy_health::{self, ProxyHealth};
 
 /// The interval of checks during a transition.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The interval of checks while serving. A kube-proxy that was just starting leaves rules late.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// How long a proxy that failed to start waits before it tries again.
 const STAND_BY: Duration = Duration::from_secs(30);
@@ -83,11 +85,11 @@ impl Lifecycle {
         let mut draining_since = None;
         loop {
             let node = seen.borrow_and_update().clone().unwrap_or_default();
-            // Read once: Serving is final, so it must imply that the step saw the port too.
+            // Read once: Serving must imply that the step saw the port too.
             let (is_wanted, has_port) = (self.handover.is_wanted(&node), self.health.has_port());
             draining_since =
                 (self.datapath.phase() == Phase::Draining).then(|| draining_since.unwrap_or_else(Instant::now));
-            let error = self.step(is_wanted, has_port, draining_since).await.err();
+            let error = self.step(&node, has_port, draining_since).await.err();
             let state = match self.datapath.phase() {
                 Phase::Observing if error.is_some() => ProxyState::Unfit,
                 Phase::Observing => ProxyState::Observing,
@@ -98,27 +100,39 @@ impl Lifecycle {
             };
             self.health.yield_ports(!matches!(state, ProxyState::TakingOver | ProxyState::Serving));
             let has_failed = !self.status.report(&node, state, error.as_ref()).await || error.is_some();
-            let is_final = !has_failed && matches!(state, ProxyState::Observing | ProxyState::Serving);
+            let pause = match state {
+                _ if has_failed => RETRY_AFTER,
+                ProxyState::Serving => RESYNC_INTERVAL,
+                _ => INTERVAL,
+            };
             tokio::select! {
-                () = sleep(if has_failed { RETRY_AFTER } else { INTERVAL }), if !is_final => {}
+                () = sleep(pause), if has_failed || state != ProxyState::Observing => {}
                 changed = seen.changed() => if changed.is_err() { return },
             }
         }
     }
 
     /// Moves at most one phase toward the wanted one.
-    async fn step(&self, is_wanted: bool, has_port: bool, draining_since: Option<Instant>) -> Result<()> {
-        let phase = self.datapath.phase();
+    async fn step(&self, node: &NodeState, has_port: bool, draining_since: Option<Instant>) -> Result<()> {
+        let (phase, is_wanted) = (self.datapath.phase(), self.handover.is_wanted(node));
         if phase == Phase::Observing {
             let unfit = Arc::clone(&self.unfit);
             let reasons = tokio::task::spawn_blocking(move || unfit()).await?;
-            ensure!(reasons.is_empty(), "{}", reasons.join("; "));
+            // After a reboot, there may be no kube-proxy to leave the node to.
+            let is_alone = self.handover.serve == Serve::Always || (is_wanted && node.is_serving);
+            if !reasons.is_empty() {
+                ensure!(is_alone, "{}", reasons.join("; "));
+                self.status.event(EventType::Warning, "Degraded", reasons.join("; "));
+            }
         }
         let Some(takeover) = &self.takeover else { return Ok(()) };
         match (phase, is_wanted) {
-            (Phase::Observing | Phase::Draining, true) => takeover.serve().await?,
-            (Phase::Serving, true) if has_port => {
-                takeover.disable_kube_proxy_rules().await.context("failed to disable kube-proxy's rules")?;
+            (_, true) => {
+                // Also completes a takeover that was interrupted.
+                takeover.serve().await?;
+                if has_port {
+                    takeover.disable_kube_proxy_rules().await.context("failed to disable kube-proxy's rules")?;
+                }
             }
             (Phase::Serving, false)
                 if !has_port
