@@ -54,7 +54,7 @@ pub(super) async fn follow(cx: &Context, client: &Client, to: &Destination) -> R
     match timeout(NODE_TIMEOUT, flows_of_others(cx, &own, &wanted)).await {
         Ok(Ok(others)) => nodes.extend(others),
         Ok(Err(error)) => {
-            warn(&format!("failed to watch other nodes; tracing only {own}: {}", crate::describe(&error)))
+            warn(&format!("failed to watch other nodes; tracing only {own}: {}", crate::describe(&error)));
         }
         Err(_) => warn(&format!("the API server is not responding; tracing only node {own}")),
     }
