@@ -46,6 +46,7 @@ lease() {
 {apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: $1}, spec: {holderIdentity: $2}}"
 }
 if [ "$mode" = network ]; then
+    patch "$own" '{"metadata": {"annotations": {"network.skep.io/wireguard-key-0": "x"}}}' >/dev/null
     lease address.skep.io.192.0.2.1 "$own"
     refused "as the holder" lease address.skep.io.192.0.2.1 "$other"
     refused "its own heartbeat" lease "heartbeat.skep.io.$other" "$own"
