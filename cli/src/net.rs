@@ -98,6 +98,9 @@ pub(crate) fn run(args: NetArgs) -> Result<ExitCode> {
 }
 
 async fn answer(args: NetArgs) -> Result<ExitCode> {
+    if let Some(timeout) = args.place.request_timeout {
+        source::REQUEST_TIMEOUT.get_or_init(|| timeout);
+    }
     let mut cx = Context::new(args.place, Printer::new(args.output, args.sort_by, args.watch));
     let noun = args.noun.without_aliases();
     anyhow::ensure!(cx.selector().is_none() || noun.takes_selector(), "this command takes no label selector: omit -l");

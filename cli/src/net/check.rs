@@ -5,8 +5,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use k8s_openapi::api::core::v1::Namespace;
 use kube::Client;
-use kube::api::ListParams;
+use kube::api::{Api, ListParams};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use skep_netcheck::{Cluster, Finding, Kind, Severity};
 use skep_observe::v1;
@@ -63,6 +64,11 @@ pub(super) async fn run(cx: &Context, args: &CheckArgs) -> Result<ExitCode> {
     ensure!(cx.out.filter().is_empty(), "check takes no filters: use -n, -l or svc/NAME");
     let (client, target) = (cx.client()?, args.target.as_deref().map(|text| service_name(cx, text)).transpose()?);
     let namespace = target.as_ref().map(|(namespace, _)| namespace.as_str()).or(cx.namespace());
+    if let Some(name) = namespace.filter(|name| object::is_name(name)) {
+        // A user who may not get the Namespace is not told.
+        let found = super::remote::answered(Api::<Namespace>::all(client.clone()).get_opt(name)).await;
+        ensure!(!matches!(found, Ok(None)), "no namespace {name}: see kubectl get namespaces");
+    }
     let lister = Lister::new(&client, namespace, None);
     let mut failures = lister.list(&[&Kind::CHECKED[..], &Kind::BACKENDS[..]].concat()).await;
     if let Some((_, error)) = failures.iter().find(|(kind, _)| *kind == Kind::Service) {

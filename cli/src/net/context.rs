@@ -21,6 +21,7 @@ use super::{Printer, Text};
 /// Nodes that `skep net` asks at a time. The others wait.
 #[doc(alias = "limit")]
 const NODES_AT_ONCE_MAX: usize = 16;
+const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The exit code if the answer lacks some nodes.
 pub(super) const EXIT_PARTIAL: u8 = 3;
 
@@ -62,10 +63,10 @@ pub(super) struct Place {
     /// namespaces, and otherwise pods.
     #[arg(short = 'l', long, global = true)]
     selector: Option<String>,
-    /// How long to wait for each node of the cluster.
-    #[arg(long, global = true, default_value = "30s", value_name = "DURATION",
+    /// How long to wait for each answer of a node [default: 30s if all nodes are asked].
+    #[arg(long, global = true, value_name = "DURATION",
         value_parser = crate::settings::duration)]
-    request_timeout: Duration,
+    pub(super) request_timeout: Option<Duration>,
 }
 
 /// The state of one invocation. Connections are opened on first use.
@@ -300,7 +301,7 @@ impl Context {
         read: impl AsyncFn(&Source) -> Result<T>,
         mut take: impl FnMut(String, T) -> Result<()>,
     ) -> Result<()> {
-        let (sources, timeout) = (self.sources().await?, self.place.request_timeout);
+        let (sources, timeout) = (self.sources().await?, source::timeout_or(NODE_TIMEOUT));
         if let ([(node, source)], false) = (sources.as_slice(), self.is_cluster()) {
             return take(node.clone(), read(source).await?);
         }

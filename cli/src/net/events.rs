@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde::Serialize;
 use skep_observe::v1;
 
@@ -50,6 +50,7 @@ struct Event {
 /// # Errors
 /// A map cannot be listed.
 pub(super) async fn follow(cx: &Context, map: Option<&str>) -> Result<ExitCode> {
+    ensure!(cx.out.keeps_rows(), "map events takes neither filters nor --sort-by: name a map, or use grep");
     let names: Vec<&str> = map.map_or_else(|| MAPS.to_vec(), |map| vec![map]);
     tokio::select! {
         _ = tokio::signal::ctrl_c() => Ok(ExitCode::SUCCESS),

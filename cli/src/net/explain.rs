@@ -175,7 +175,8 @@ async fn ask_next_nodes(cx: &Context, first: Option<&v1::Outcome>) -> Vec<v1::Ex
         && let Some(question) = outcome.question.filter(|_| !outcome.next.is_empty())
     {
         let asked = async { ask(&cx.node(&outcome.next).await?, &question).await };
-        match tokio::time::timeout(NODE_TIMEOUT, asked).await.context("it is not responding").flatten() {
+        let timeout = super::source::timeout_or(NODE_TIMEOUT);
+        match tokio::time::timeout(timeout, asked).await.context("it is not responding").flatten() {
             Ok(answer) => answers.push(answer),
             // The last response tells the user how to continue.
             Err(error) => {

@@ -97,7 +97,7 @@ pub(super) async fn history(batches: Batches) -> Result<Vec<v1::FlowEvent>> {
         ensure!(all.len() <= HISTORY_EVENTS_MAX, "the flow history has more than {HISTORY_EVENTS_MAX} events");
         Ok(all)
     });
-    let events = tokio::time::timeout(HISTORY_TIMEOUT, events).await;
+    let events = tokio::time::timeout(super::source::timeout_or(HISTORY_TIMEOUT), events).await;
     events.ok().context("timed out: nodes of Skep 0.2 have no flow history")?
 }
 

@@ -125,7 +125,7 @@ impl Printer {
         self.sort_by.is_some()
     }
 
-    fn keeps_rows(&self) -> bool {
+    pub(super) fn keeps_rows(&self) -> bool {
         self.filter.is_empty() && !self.is_sorted()
     }
 

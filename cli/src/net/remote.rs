@@ -12,6 +12,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use skep_observe::v1;
 
 use super::flows::Batches;
+use super::source::timeout_or;
 
 /// Maximum number of events that are printed at once.
 const BATCH_MAX: usize = 1024;
@@ -54,7 +55,7 @@ impl RemoteNode {
             anyhow::ensure!(body.limit() > 0, "the response is too large");
             anyhow::Ok(text)
         };
-        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, read).await;
+        let answer = tokio::time::timeout(timeout_or(RESPONSE_TIMEOUT), read).await;
         answer
             .ok()
             .with_context(|| format!("node {} is not responding", self.name))?
@@ -74,7 +75,7 @@ impl RemoteNode {
                 Box::pin(self.client.request_stream(request).await?).take(1_024).read_to_string(&mut text).await?,
             )
         };
-        let answer = tokio::time::timeout(NODE_TIMEOUT, read).await;
+        let answer = tokio::time::timeout(timeout_or(NODE_TIMEOUT), read).await;
         answer.ok().with_context(|| format!("node {} is not responding", self.name))??;
         Ok(text)
     }
@@ -94,7 +95,7 @@ impl RemoteNode {
         ];
         let query = query.map(|(name, value)| (name, value.as_str()));
         let timeout = if self.tenant.is_some() { RESPONSE_TIMEOUT } else { NODE_TIMEOUT };
-        let lines = tokio::time::timeout(timeout, self.open("flows", &query)).await;
+        let lines = tokio::time::timeout(timeout_or(timeout), self.open("flows", &query)).await;
         let lines = lines.ok().with_context(|| format!("node {} is not responding", self.name))?;
         let lines = lines.with_context(|| format!("get flows from node {}", self.name))?;
         let lines = futures::stream::try_unfold(Box::pin(lines), next_line);

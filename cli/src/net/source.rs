@@ -5,7 +5,8 @@ use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use futures::StreamExt as _;
@@ -21,6 +22,20 @@ use super::remote::RemoteNode;
 
 const STATE_ROOT: &str = "/var/lib/skep";
 const SOCKET: &str = "run/skep.sock";
+
+/// `--request-timeout`, if it was given.
+pub(super) static REQUEST_TIMEOUT: OnceLock<Duration> = OnceLock::new();
+
+/// How long to wait for a node.
+pub(super) fn timeout_or(default: Duration) -> Duration {
+    REQUEST_TIMEOUT.get().copied().unwrap_or(default)
+}
+
+async fn in_time<T>(request: impl Future<Output = T>) -> Result<T> {
+    let timeout = timeout_or(Duration::MAX);
+    let answer = tokio::time::timeout(timeout, Box::pin(request)).await;
+    answer.ok().with_context(|| format!("timed out after {timeout:?}: see --request-timeout"))
+}
 
 #[derive(Clone)]
 pub(super) enum Source {
@@ -76,7 +91,7 @@ impl Source {
         match self {
             Source::Daemon(client) => {
                 let request = v1::GetRequest { noun: noun.to_owned(), query: owned().collect() };
-                Ok(client.clone().get(request).await.map_err(node_error)?.into_inner().json)
+                Ok(in_time(client.clone().get(request)).await?.map_err(node_error)?.into_inner().json)
             }
             Source::Pins(kernel) if noun == "explain" => {
                 let text =
@@ -135,7 +150,7 @@ impl Source {
             Source::Daemon(client) => {
                 let query = query.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
                 let request = v1::GetRequest { query, ..v1::GetRequest::default() };
-                client.clone().flush_dns(request).await.map_err(node_error)?.into_inner().json
+                in_time(client.clone().flush_dns(request)).await?.map_err(node_error)?.into_inner().json
             }
             Source::Remote(node) => node.post("dns-flush", query).await?,
             Source::Pins(_) | Source::Archive(_) => bail!("flushing the DNS cache requires a running daemon"),
@@ -161,7 +176,7 @@ impl Source {
     pub(super) async fn watch_flows(&self, wanted: v1::WatchFlowsRequest) -> Result<Batches> {
         match self {
             Source::Daemon(client) => {
-                let batches = client.clone().watch_flows(wanted).await.map_err(node_error)?.into_inner();
+                let batches = in_time(client.clone().watch_flows(wanted)).await?.map_err(node_error)?.into_inner();
                 Ok(batches.map(|batch| Ok(batch.map_err(node_error)?.events)).boxed())
             }
             Source::Pins(_) => bail!("cannot reach the daemon, which reports the flows: start the node with `skep up`"),

@@ -47,7 +47,9 @@ impl Row for v1::Identity {
 }
 
 // A sum would hide which node drops.
-impl Row for v1::Counter {}
+impl Row for v1::Counter {
+    const RANK: Option<&str> = Some("packets");
+}
 
 impl Row for v1::Map {
     const LOCAL: &[&str] = &["id"];
@@ -92,7 +94,12 @@ pub(super) async fn drops(cx: &Context) -> Result<ExitCode> {
     {
         eprintln!("skep: showing all namespaces: see skep net flows --since 1h --verdict dropped -n {namespace}");
     }
-    cx.list("drops", &[], policy::drops).await
+    let read = async |source: &Source| {
+        let mut rows: Vec<v1::Counter> = source.get("drops", &[]).await?;
+        rows.sort_by_key(|row| std::cmp::Reverse(row.packets));
+        anyhow::Ok(rows)
+    };
+    cx.rows(read, policy::drops).await
 }
 
 pub(super) async fn service(cx: &Context, verb: &Service) -> Result<ExitCode> {

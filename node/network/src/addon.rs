@@ -1,6 +1,5 @@
 //! The network of a full node as an add-on: under another kubelet, and fed by watches (ADR 350).
 
-use std::future::pending;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,7 +15,7 @@ use serde_json::json;
 use skep_cni::Install;
 use skep_informer::{EventType, Recorder, SharedWatch};
 use skep_netstream::Replica;
-use skep_observe::Lookups;
+use skep_observe::{Lookups, Preflight};
 use skep_supervisor::Tasks;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -29,6 +28,7 @@ pub const NETWORK_READY_REASON: &str = "SkepIsUp";
 const PODS_CGROUPS: [&str; 4] =
     ["kubepods.slice", "kubepods", "kubelet.slice/kubelet-kubepods.slice", "kubelet/kubepods"];
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The options of the add-on.
@@ -176,14 +176,34 @@ impl Addon {
             tracing::warn!(%error, "failed to clear the condition NetworkUnavailable; retrying");
             sleep(RETRY_INTERVAL).await;
         }
-        pending().await
+        loop {
+            self.warn_of_conflicts().await;
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn warn_of_conflicts(&self) {
+        if let Some(file) = cni(&self.node.options.state_dir).preceding_config() {
+            let message = format!("New pods use {}, and get no policies unless it delegates to Skep", file.display());
+            self.warn("OtherCNIConfig", message);
+        }
+        let Some(datapath) = self.node.datapath.clone() else { return };
+        match tokio::task::spawn_blocking(move || Preflight::stray_node_port(&datapath)).await {
+            Ok(Ok(Some(message))) => self.warn("NodePortRange", message),
+            Ok(Err(error)) => tracing::warn!(%error, "failed to check the node ports"),
+            Ok(Ok(None)) | Err(_) => {}
+        }
     }
 
     fn report_unfit(&self, error: &anyhow::Error) {
         let message = format!("Skep cannot run this node's network: {}", skep_informer::describe(error.as_ref()));
         tracing::error!("{message}");
+        self.warn("Unfit", message);
+    }
+
+    fn warn(&self, reason: &'static str, message: String) {
         let name = Some(self.node.options.name.clone());
         let node = ObjectReference { kind: Some("Node".to_owned()), uid: name.clone(), name, ..Default::default() };
-        self.recorder.event(EventType::Warning, node, "Unfit", message);
+        self.recorder.event(EventType::Warning, node, reason, message);
     }
 }

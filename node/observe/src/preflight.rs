@@ -70,10 +70,7 @@ impl Preflight {
             ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"].map(read).concat().contains("nat");
         report.judge_kube_proxy(has_kube_proxy_rules(true)? || has_kube_proxy_rules(false)?, has_legacy_nat);
 
-        let (first, last) = (config.node_port_min, config.node_port_max);
-        if let Some(it) = frontends.iter().find(|it| it.address.is_unspecified() && !(first..=last).contains(&it.port))
-        {
-            let message = format!("{} has node port {}, outside {first}-{last}: set nodePortRange", it.name, it.port);
+        if let Some(message) = Self::stray_node_port(datapath)? {
             report.errors.push(finding("NodePortRange", &message));
         }
         if datapath.inspect().keys(skep_abi::LINKS.name)?.is_empty() {
@@ -88,6 +85,17 @@ impl Preflight {
         Ok(Some(report))
     }
 
+    /// Describes a node port that is outside the datapath's range. Blocks.
+    ///
+    /// # Errors
+    /// The maps cannot be read.
+    pub fn stray_node_port(datapath: &Datapath) -> Result<Option<String>, Error> {
+        let (config, frontends) = (datapath.inspect().config()?, datapath.inspect().services_briefly()?);
+        let (first, last) = (config.node_port_min, config.node_port_max);
+        let stray = frontends.iter().find(|it| it.address.is_unspecified() && !(first..=last).contains(&it.port));
+        Ok(stray.map(|it| format!("{} has node port {}, outside {first}-{last}: set nodePortRange", it.name, it.port)))
+    }
+
     /// The messages of the errors, or of the failure to look for them. Blocks.
     pub fn unfit(datapath: &Datapath) -> Vec<String> {
         match Self::observe(datapath) {
@@ -99,7 +107,7 @@ impl Preflight {
     /// `has_rules` is whether nftables has kube-proxy's rules.
     fn judge_kube_proxy(&mut self, has_rules: bool, has_legacy_nat: bool) {
         let Some(proxy) = &self.kube_proxy else {
-            let message = "kube-proxy does not answer at 127.0.0.1:10249; do not take over if it uses IPVS or iptables-legacy, because the way back would never finish";
+            let message = "kube-proxy does not answer at 127.0.0.1:10249, so its settings are unknown; Skep cannot take over from IPVS or iptables-legacy";
             return self.warnings.extend((has_rules || has_legacy_nat).then(|| finding("KubeProxyUnknown", message)));
         };
         let is_legacy = proxy.mode == "iptables" && !has_rules && has_legacy_nat;

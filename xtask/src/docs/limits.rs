@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 const MARKER: &str = r#"#[doc(alias = "limit")]"#;
 
 /// The page's sections, and the source directories of each. The first match counts.
-const SECTIONS: [(&str, &[&str]); 6] = [
+const SECTIONS: [(&str, &[&str]); 7] = [
     ("Connections", &["lib/https", "lib/streaming"]),
     (
         "Controllers and scheduler",
@@ -20,6 +20,7 @@ const SECTIONS: [(&str, &[&str]); 6] = [
     (
         "Network",
         &[
+            "ebpf",
             "lib/netmodel",
             "lib/netcheck",
             "lib/netstream",
@@ -33,11 +34,12 @@ const SECTIONS: [(&str, &[&str]); 6] = [
         ],
     ),
     ("Pods and volumes", &["lib", "node"]),
+    ("Command line", &["cli"]),
 ];
 
 pub(super) fn tables(root: &Path) -> Result<String> {
     let mut files = BTreeMap::new();
-    ["control", "lib", "node"].into_iter().try_for_each(|top| read_sources(root, top, &mut files))?;
+    ["cli", "control", "ebpf", "lib", "node"].into_iter().try_for_each(|top| read_sources(root, top, &mut files))?;
     let mut text = String::new();
     for (title, directories) in SECTIONS {
         text +=
@@ -54,7 +56,7 @@ fn read_sources(root: &Path, directory: &str, files: &mut BTreeMap<String, Strin
     for entry in fs::read_dir(root.join(directory))? {
         let entry = entry?;
         let path = format!("{directory}/{}", entry.file_name().display());
-        if entry.file_type()?.is_dir() {
+        if entry.file_type()?.is_dir() && path != "ebpf/target" {
             read_sources(root, &path, files)?;
         } else if path.ends_with(".rs") {
             files.insert(path, fs::read_to_string(entry.path())?);
@@ -119,6 +121,12 @@ fn evaluate(expression: &str) -> Result<u64> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_cli_and_the_programs_have_limits() {
+        let text = tables(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..")).unwrap();
+        assert!(text.contains("` in `cli/") && text.contains("` in `ebpf/"));
+    }
 
     #[test]
     fn values_have_their_units() {

@@ -80,6 +80,16 @@ impl Datapath {
         self.inspect().reconnect_to_services(pods)
     }
 
+    /// The entries for which [`Datapath::serve`] would have no room now, without DNS queries.
+    ///
+    /// # Errors
+    /// Flows cannot be listed.
+    pub fn excess_inherited(&self, pods: &[PathBuf]) -> Result<usize, Error> {
+        let entries = self.inspect().to_inherit(&cookies(pods)?)?;
+        let needed = entries.iter().filter(|(key, _)| key.proto != PROTO_UDP || key.dst_port.get() != 53).count();
+        Ok(needed.saturating_sub(self.inspect().inherited()?.info()?.max_entries as usize))
+    }
+
     /// Enters [`Phase::Draining`], unless the datapath only observes.
     ///
     /// # Errors
@@ -181,13 +191,18 @@ impl Inspector {
         Ok(Table::new(self.pins.require_map(&INHERITED)?, INHERITED))
     }
 
-    fn inherit(&self, cookies: &HashMap<Ip, u64>) -> Result<(), Error> {
+    fn to_inherit(&self, cookies: &HashMap<Ip, u64>) -> Result<Vec<(Tuple, Ip)>, Error> {
         let mut entries = Vec::new();
         for tuple in self.netfilter_tuples()? {
             let netns = cookies.get(&tuple.src).filter(|_| tuple.proto == PROTO_UDP);
             entries.extend(netns.map(|cookie| (Tuple { src: Ip::of_cookie(*cookie), ..tuple }, tuple.src)));
             entries.push((tuple, tuple.src));
         }
+        Ok(entries)
+    }
+
+    fn inherit(&self, cookies: &HashMap<Ip, u64>) -> Result<(), Error> {
+        let mut entries = self.to_inherit(cookies)?;
         // Most UDP flows are finished DNS queries.
         entries.sort_by_key(|(key, _)| (key.proto == PROTO_UDP, key.dst_port.get() == 53));
         match self.inherited()?.put_all(&entries) {

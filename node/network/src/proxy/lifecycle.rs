@@ -115,11 +115,11 @@ impl Lifecycle {
     /// Moves at most one phase toward the wanted one.
     async fn step(&self, node: &NodeState, has_port: bool, draining_since: Option<Instant>) -> Result<()> {
         let (phase, is_wanted) = (self.datapath.phase(), self.handover.is_wanted(node));
+        // After a reboot, there may be no kube-proxy to leave the node to.
+        let is_alone = self.handover.serve == Serve::Always || (is_wanted && node.is_serving);
         if phase == Phase::Observing {
             let unfit = Arc::clone(&self.unfit);
             let reasons = tokio::task::spawn_blocking(move || unfit()).await?;
-            // After a reboot, there may be no kube-proxy to leave the node to.
-            let is_alone = self.handover.serve == Serve::Always || (is_wanted && node.is_serving);
             if !reasons.is_empty() {
                 ensure!(is_alone, "{}", reasons.join("; "));
                 self.status.event(EventType::Warning, "Degraded", reasons.join("; "));
@@ -128,6 +128,19 @@ impl Lifecycle {
         let Some(takeover) = &self.takeover else { return Ok(()) };
         match (phase, is_wanted) {
             (_, true) => {
+                let may_refuse = phase == Phase::Observing && !is_alone;
+                if may_refuse && !has_port && ask_kube_proxy(self.handover.healthz).await.is_some() {
+                    let interfaces = std::fs::read_to_string("/proc/net/dev").unwrap_or_default();
+                    check_visible(takeover.has_kube_proxy_rules().await?, &interfaces)?;
+                }
+                if phase != Phase::Serving
+                    && let Err(error) = takeover.check_room().await
+                {
+                    if may_refuse {
+                        return Err(error);
+                    }
+                    self.status.event(EventType::Warning, "Degraded", format!("{error:#}"));
+                }
                 // Also completes a takeover that was interrupted.
                 takeover.serve().await?;
                 if has_port {
@@ -194,7 +207,25 @@ pub async fn stand_by(
     probed.unwrap_or(Ok(()))
 }
 
-async fn kube_proxy_has_synced(mut address: SocketAddr) -> bool {
+/// Fails if the rules of a running kube-proxy could neither be disabled nor seen to return.
+fn check_visible(has_rules: bool, interfaces: &str) -> Result<()> {
+    // IPVS also has some rules in iptables.
+    ensure!(
+        !interfaces.contains("kube-ipvs0:"),
+        "Skep cannot disable the rules of IPVS: switch kube-proxy to mode nftables, and delete the interface kube-ipvs0"
+    );
+    ensure!(
+        has_rules,
+        "kube-proxy runs, but nftables lacks its rules for an address family of the node: if it uses iptables-legacy, switch it to mode nftables"
+    );
+    Ok(())
+}
+
+async fn kube_proxy_has_synced(address: SocketAddr) -> bool {
+    ask_kube_proxy(address).await.is_some_and(|response| says_synced(&response))
+}
+
+async fn ask_kube_proxy(mut address: SocketAddr) -> Option<String> {
     if address.ip().is_unspecified() {
         address.set_ip(Ipv4Addr::LOCALHOST.into());
     }
@@ -204,7 +235,7 @@ async fn kube_proxy_has_synced(mut address: SocketAddr) -> bool {
         stream.take(HEALTH_BYTES_MAX).read_to_string(&mut response).await?;
         std::io::Result::Ok(response)
     };
-    matches!(timeout(HEALTH_TIMEOUT, ask).await, Ok(Ok(response)) if says_synced(&response))
+    timeout(HEALTH_TIMEOUT, ask).await.ok()?.ok()
 }
 
 /// Before its first sync, kube-proxy is healthy too, but reports Go's zero time.
@@ -216,6 +247,15 @@ fn says_synced(response: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn hidden_rules_prevent_a_takeover() {
+        let nodes = [(true, "eth0: 0"), (false, "eth0: 0"), (true, "eth0: 0\nkube-ipvs0: 0")];
+        assert_eq!(
+            nodes.map(|(has_rules, links)| super::check_visible(has_rules, links).is_ok()),
+            [true, false, false]
+        );
+    }
+
     #[test]
     fn a_healthy_kube_proxy_may_have_no_rules_yet() {
         let says =

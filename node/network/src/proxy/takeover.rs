@@ -62,6 +62,16 @@ impl Takeover {
         self.call(move |datapath, pods| datapath.serve(pods, &addresses(&seen))).await
     }
 
+    /// Fails if [`Takeover::serve`] could not keep all of kube-proxy's flows.
+    pub(crate) async fn check_room(&self) -> Result<()> {
+        // A number in the message would change the Node's condition at each attempt.
+        anyhow::ensure!(
+            self.call(Datapath::excess_inherited).await? == 0,
+            "kube-proxy has more open flows than the map INHERITED holds, so a takeover may break some: drain the node, or wait for less traffic"
+        );
+        Ok(())
+    }
+
     /// Leaves new connections to kube-proxy.
     pub(crate) async fn drain(&self) -> Result<()> {
         self.call(|datapath, _| datapath.drain()).await

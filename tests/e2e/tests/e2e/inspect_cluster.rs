@@ -55,6 +55,11 @@ fn nodes_answer_together() -> Result<()> {
     assert!(pods.contains("default/other-") && !pods.contains("default/echo-"), "{pods}");
     assert_eq!(column(&format!("status -l kubernetes.io/hostname={two}"), "node")?, json!([two]));
     assert!(net("status --context absent").unwrap_err().to_string().contains("absent"));
+    for (line, error) in [("check -n absent", "no namespace"), ("map events --port 80", "neither filters")] {
+        assert!(net(line).unwrap_err().to_string().contains(error), "{line}");
+    }
+    let drops: Vec<u64> = serde_json::from_value(column("drops", "packets")?)?;
+    assert!(drops.iter().rev().is_sorted(), "{drops:?}");
     for line in ["backend list", "service stats", "policy list", "ct list", "node config", "map list", "drops"] {
         assert!(net(line)?.contains("NODES"), "{line}");
     }
