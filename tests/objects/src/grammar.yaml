@@ -96,6 +96,7 @@ annotations:
   # Skep writes the rest itself, but a tenant can put them on its own objects.
   - {kinds: [Service, Secret, EndpointSlice], prefix: ingress.skep.io/, groups: [{source: <any>, keys: <any>, forwards: <any>}]}
   - {kinds: [Pod], prefix: network.skep.io/, groups: [{on-other-node: <any>}]}
+  - {kinds: [Node], prefix: network.skep.io/, groups: [{service-proxy: <any>, serving: <any>}]}
   - {kinds: [Node], prefix: ingress.skep.io/, groups: [{proxy: <any>, sockets: <any>}]}
   - kinds: [Node, Namespace]
     prefix: network.skep.io/
