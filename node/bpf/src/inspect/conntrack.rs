@@ -184,10 +184,14 @@ impl Inspector {
         mut count: usize,
         mut visit: impl FnMut(&CtRow, &CtEntry, u32),
     ) -> Result<Option<u32>, Error> {
-        if self.connection_counts()?.used == 0 {
+        let used = self.connection_counts()?.used;
+        if used == 0 {
             return Ok(None);
         }
         let rows = MappedRows::<CtRow>::open(&self.pins, &CONNTRACK, false)?;
+        if used > rows.len() / 4 {
+            rows.populate();
+        }
         let (timeouts, now) = (self.config()?.ct_timeouts, ticks(now_ns()));
         let mut cursor = Some(std::array::from_fn(|at| first.to_ne_bytes().get(at).copied().unwrap_or(0)));
         while count > 0 {

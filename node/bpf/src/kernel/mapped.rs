@@ -68,6 +68,13 @@ impl<T: Pod> MappedRows<T> {
         fence(Ordering::Release);
     }
 
+    /// Maps all pages in one call. Recent kernels otherwise take a page fault for each.
+    pub(crate) fn populate(&self) {
+        let bytes = self.len as usize * size_of::<T>();
+        // SAFETY: the range is this mapping. If the call fails, pages are mapped on first use.
+        unsafe { libc::madvise(self.rows.as_ptr().cast(), bytes, libc::MADV_POPULATE_READ) };
+    }
+
     /// A copy of a row.
     pub(crate) fn get(&self, row: u32) -> Option<T> {
         // SAFETY: as for `load`.
