@@ -22,6 +22,8 @@ use crate::{Verify, v1};
 const INTERVAL: Duration = Duration::from_millis(50);
 /// Cache TTL for names and filters.
 const REFRESH: Duration = Duration::from_secs(1);
+/// The result of a read of all Services is kept at least this many times as long as the read took.
+const SCAN_PAUSE: u32 = 20;
 /// Batches that wait for a slow watcher. Further ones are lost, and counted.
 const BATCHES_QUEUED_MAX: usize = 8;
 
@@ -59,7 +61,25 @@ struct Watcher {
     /// Events that were lost since the last batch.
     lost: u64,
     /// Addresses and ports of the backends of the watched Service, once they were needed.
-    backends: Option<HashSet<(String, u32)>>,
+    backends: Scan<HashSet<(String, u32)>>,
+}
+
+/// The cached result of a read of all Services, which any pod's packet can cause.
+#[derive(Default)]
+struct Scan<T>(Option<(T, Instant, Duration)>);
+
+impl<T> Scan<T> {
+    fn get(&mut self, read: impl FnOnce() -> T) -> &T {
+        let timed = || {
+            let start = Instant::now();
+            (read(), start, start.elapsed().saturating_mul(SCAN_PAUSE))
+        };
+        &self.0.get_or_insert_with(timed).0
+    }
+
+    fn expire(&mut self) {
+        self.0.take_if(|(_, start, ttl)| start.elapsed() > *ttl);
+    }
 }
 
 impl Watcher {
@@ -69,7 +89,7 @@ impl Watcher {
         if self.wanted.service.is_empty() || event.service.is_some() {
             return true;
         }
-        let backends = self.backends.get_or_insert_with(|| {
+        let backends = self.backends.get(|| {
             let services = kernel.services().unwrap_or_default().into_iter();
             let backends = services.filter(|row| self.watch.services.contains(&row.id)).flat_map(|row| row.backends);
             backends.map(|row| (row.address.to_string(), row.port.into())).collect()
@@ -93,7 +113,7 @@ impl FlowWatchers {
             watch.netns = netns_of(&watch, &kernel, &find_namespaces(&sources, &Handle::current()));
         }
         let (sender, receiver) = mpsc::channel(BATCHES_QUEUED_MAX);
-        let watcher = Watcher { wanted, watch, sender, lost: 0, backends: None };
+        let watcher = Watcher { wanted, watch, sender, lost: 0, backends: Scan::default() };
         if watcher.wanted.since_s != 0 {
             return send_history(watcher, &kernel, sources).map(|()| receiver);
         }
@@ -240,7 +260,7 @@ struct Decoder {
 struct Names {
     services: HashMap<u32, Option<String>>,
     /// `namespace/name` by cluster IP, once one was needed.
-    cluster_ips: Option<HashMap<IpAddr, String>>,
+    cluster_ips: Scan<HashMap<IpAddr, String>>,
     pods: HashMap<IpAddr, Option<String>>,
     netns: Namespaces,
 }
@@ -285,7 +305,8 @@ impl Reader {
 
     /// Resolves everything again, because pods and services may have changed.
     fn refresh(&mut self, datapath: &Datapath, kernel: &Inspector) {
-        (self.decoder.names.services, self.decoder.names.cluster_ips, self.decoder.names.pods) = Default::default();
+        (self.decoder.names.services, self.decoder.names.pods) = Default::default();
+        self.decoder.names.cluster_ips.expire();
         self.refreshed = Instant::now();
         let by_pod = self.watchers.slots().watchers.iter().flatten().any(|one| !one.wanted.pod.is_empty());
         if by_pod {
@@ -294,7 +315,7 @@ impl Reader {
         let mut slots = self.watchers.slots();
         let mut changed = false;
         for watcher in slots.watchers.iter_mut().flatten() {
-            watcher.backends = None;
+            watcher.backends.expire();
             // If the pod or Service is gone, the filter stays until there is a new one.
             let Ok(mut watch) = filter(&watcher.wanted, kernel, &self.decoder.sources) else { continue };
             watch.netns = netns_of(&watch, kernel, &self.decoder.names.netns);
@@ -415,7 +436,7 @@ impl Names {
     }
 
     fn service_at(&mut self, kernel: &Inspector, address: IpAddr) -> Option<String> {
-        let all = self.cluster_ips.get_or_insert_with(|| {
+        let all = self.cluster_ips.get(|| {
             let rows = kernel.services_briefly().unwrap_or_default().into_iter().filter(|row| row.kind == "ClusterIP");
             rows.filter_map(|row| Some((row.address, row.name.split([':', ' ']).next()?.to_owned()))).collect()
         });
