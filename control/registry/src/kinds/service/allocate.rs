@@ -144,8 +144,9 @@ fn allocate_addresses(
     let (asked, ranges) = (spec.cluster_ips.clone().unwrap_or_default(), pools.service_cidrs());
     let mut ips = asked.clone();
     for wanted in spec.ip_families.iter().flatten().skip(asked.len()) {
-        let mut ranges = ranges.iter().filter(|range| family(range.addr().is_ipv4()) == wanted);
-        match ranges.find_map(|range| free_address(range, pools)) {
+        let ranges = ranges.iter().filter(|range| family(range.addr().is_ipv4()) == wanted);
+        let search = |tries| ranges.clone().find_map(|range| free_address(range, tries, pools));
+        match search(FIRST_TRIES).or_else(|| search(usize::MAX)) {
             Some(ip) => ips.push(ip.to_string()),
             None => {
                 errors.internal(&Path::root("spec.clusterIPs"), "failed to allocate a serviceIP: range is full");
@@ -275,13 +276,17 @@ fn is_usable(range: &IpNet, ip: IpAddr) -> bool {
     range.contains(&ip) && ip != range.network() && (ip.is_ipv6() || ip != range.broadcast())
 }
 
-fn free_address(range: &IpNet, pools: &dyn Pools) -> Option<IpAddr> {
+/// Addresses that are tried in each range before any is searched whole, so that a full ServiceCIDR
+/// does not slow down the allocation from later ones.
+const FIRST_TRIES: usize = 256;
+
+fn free_address(range: &IpNet, tries: usize, pools: &dyn Pools) -> Option<IpAddr> {
     // Upstream has the same cap for large IPv6 ranges.
     const TRIED_MAX: u128 = 1 << 20;
     let size = size_of(range).min(TRIED_MAX);
     let lower = (size / 16).clamp(16, 256).min(size);
     // The first address is reserved for the `kubernetes` Service, which requests it.
-    let offsets = offsets(size, lower, pools.seed()).filter(|offset| *offset != 0);
+    let offsets = offsets(size, lower, pools.seed()).filter(|offset| *offset != 0).take(tries);
     offsets.map(|offset| nth(range, offset)).find(|ip| !pools.is_claimed(&ip_claim(&ip.to_string())))
 }
 

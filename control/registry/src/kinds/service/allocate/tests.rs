@@ -66,6 +66,19 @@ fn automatic_address_is_above_the_static_band() {
 }
 
 #[test]
+fn crowded_range_is_searched_whole_only_if_no_other_has_room() {
+    let ranges = cidrs(&["10.0.0.0/22", "10.1.0.0/28"]);
+    let used = ranges[0].hosts().map(|ip| ip.to_string()).filter(|ip| ip != "10.0.3.200");
+    let mut pools = Fixed { used: used.map(|ip| ip_claim(&ip)).collect(), cidrs: ranges, ..pools() };
+    for expected in ["10.1.0.2", "10.0.3.200"] {
+        let mut service = spec(json!({}));
+        allocate(&mut service, None, &pools).unwrap();
+        assert_eq!(service.cluster_ip.as_deref(), Some(expected));
+        pools.cidrs.truncate(1);
+    }
+}
+
+#[test]
 fn all_addresses_but_the_first_are_allocated() {
     let mut pools = Fixed { cidrs: cidrs(&["10.0.0.0/28"]), ..pools() };
     for seed in 0..13 {
