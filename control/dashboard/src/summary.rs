@@ -21,7 +21,7 @@ pub(crate) use self::fact::{Fact, Trouble};
 type Judge = fn(&RawObject) -> Option<Fact>;
 
 /// Plural, path, field selector.
-const COUNTED: [(&str, &str, &str, Judge); 9] = [
+const COUNTED: [(&str, &str, &str, Judge); 10] = [
     ("pods", "/api/v1/pods", "", fact::pod),
     ("nodes", "/api/v1/nodes", "", fact::node),
     ("deployments", "/apis/apps/v1/deployments", "", fact::workload),
@@ -29,6 +29,7 @@ const COUNTED: [(&str, &str, &str, Judge); 9] = [
     ("daemonsets", "/apis/apps/v1/daemonsets", "", fact::workload),
     ("jobs", "/apis/batch/v1/jobs", "", fact::job),
     ("persistentvolumeclaims", "/api/v1/persistentvolumeclaims", "", fact::claim),
+    ("services", "/api/v1/services", "", fact::service),
     ("events", "/api/v1/events", "type=Warning", fact::event),
     ("namespaces", "/api/v1/namespaces", "", fact::any),
 ];

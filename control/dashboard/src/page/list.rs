@@ -10,7 +10,7 @@ use skep_apiserver::Body;
 use crate::api::ApiError;
 use crate::escape::query;
 use crate::frame::{Page, refused};
-use crate::kind::{EVENTS, Kind, Section};
+use crate::kind::{EVENTS, Kind, SERVICES, Section};
 use crate::summary::Key;
 use crate::table::{Row, Table};
 use crate::visit::Visit;
@@ -105,8 +105,12 @@ async fn rows(visit: &Visit, kind: &Kind<'_>) -> Result<Table, ApiError> {
         return page(visit, kind, PAGE_LEN, visit.query.get("from")).await;
     }
     let mut found = page(visit, kind, CHUNK_LEN, "").await?;
-    // Table rows are expensive. Counted resources can be searched without them.
+    // Table rows are expensive. Counted resources can be searched without them, except for
+    // the addresses and ports of Services.
+    let is_address =
+        kind.plural == SERVICES.plural && (wanted.contains(['.', ':', '/']) || wanted.parse::<u16>().is_ok());
     if !found.metadata.next.is_empty()
+        && !is_address
         && let Some(keys) = visit.summary.find(kind.plural, visit.namespace.as_deref(), &wanted, PAGE_LEN)
     {
         return named(visit, kind, keys).await;

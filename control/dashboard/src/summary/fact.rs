@@ -251,6 +251,19 @@ pub(super) fn claim(object: &RawObject) -> Option<Fact> {
 }
 
 #[derive(Default, Deserialize)]
+#[serde(default)]
+struct ServiceSpec {
+    #[serde(rename = "type")]
+    kind: String,
+}
+
+pub(super) fn service(object: &RawObject) -> Option<Fact> {
+    let kind = decode::<ServiceSpec, Nothing>(object)?.spec.kind;
+    let class = ["NodePort", "LoadBalancer", "ExternalName"].into_iter().find(|known| *known == kind);
+    Some(Fact { class: class.unwrap_or("ClusterIP"), trouble: None })
+}
+
+#[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Event {
     reason: String,
