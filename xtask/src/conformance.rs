@@ -26,7 +26,7 @@ use crate::build::{self, Profile};
 use crate::registry::Registry;
 use crate::shell::say;
 use crate::steps::step;
-use crate::{cluster, paths, up};
+use crate::{cluster, paths, up, upstream};
 use missing::Missing;
 use record::{Outcome, Record, Seen};
 use suite::Suite;
@@ -34,6 +34,8 @@ use suite::Suite;
 const CLUSTER: &str = "conformance";
 /// The cluster for serial tests.
 const SERIAL_CLUSTER: &str = "conformance-serial";
+/// The cluster of upstream's binaries.
+const CHART_CLUSTER: &str = "conformance-chart";
 
 /// Tags of tests that are optional or slow.
 const OPTIONAL: [&str; 4] = ["[Feature:", "[Slow]", "[Disruptive]", "[Flaky]"];
@@ -43,6 +45,7 @@ Examples:
   ./x conformance --suite kubernetes/test/bin/e2e.test --agnhost ~/agnhost
   ./x conformance --suite e2e.test 'sig-network.*Services'
   ./x conformance --suite e2e.test --continue
+  ./x conformance --suite e2e.test --chart
 
 See CONTRIBUTING.md for how to get e2e.test and agnhost. Ctrl-C stops the cluster; --continue then runs the remaining \
 tests. Tests that need a feature which Skep lacks are skipped: tests/conformance.txt lists them.";
@@ -79,6 +82,10 @@ pub(crate) struct Args {
     /// disruptive and optional-feature tests.
     #[arg(long, value_name = "COUNT", conflicts_with = "all")]
     sample: Option<usize>,
+    /// Test the chart's mode `network` in a cluster of upstream's binaries, with sig-network's
+    /// conformance and network policy tests. Does not write docs/conformance.md.
+    #[arg(long)]
+    chart: bool,
     /// Run only tests whose names match this Go regular expression.
     #[arg(default_value = ".")]
     regex: String,
@@ -103,7 +110,7 @@ struct Run<'a> {
 /// Runs the tests, and writes the results to docs/conformance.md.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let (suite, missing) = (Suite::open(&args.suite)?, Missing::read()?);
-    let directory = paths::cache().join(CLUSTER);
+    let directory = paths::cache().join(if args.chart { CHART_CLUSTER } else { CLUSTER });
     let logs = directory.join("logs");
     fs::create_dir_all(&logs).with_context(|| format!("create {}", logs.display()))?;
     let mut record = Record::open(&directory.join("results.jsonl"))?;
@@ -112,7 +119,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let mut names: Vec<String> = tests.iter().filter(|test| test.matches).map(|test| test.name.clone()).collect();
     match args.sample {
         Some(count) => names = sample(names, count),
-        None => names.retain(|name| args.all || page::lists(name)),
+        None if args.all => {}
+        None if args.chart => names.retain(|name| is_for_chart(name)),
+        None => names.retain(|name| page::lists(name)),
     }
     names.retain(|name| missing.part(name).is_none());
     names.retain(|name| !args.resume || record.find(name).is_none());
@@ -120,16 +129,24 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         record = run_tests(args, &suite, &directory, names, record)?;
     }
 
-    page::write(&suite.version, &tests, &record, &missing)?;
+    if !args.chart {
+        page::write(&suite.version, &tests, &record, &missing)?;
+    }
     let failed: Vec<&Seen> = record.iter().filter(|seen| seen.outcome == Outcome::Fail).collect();
     for seen in &failed {
         println!("failed: {}\n        {}", seen.test, suite::log_path(&logs, &seen.test).display());
     }
-    println!("\n{}; see docs/conformance.md", record.summary());
+    println!("\n{}{}", record.summary(), if args.chart { "" } else { "; see docs/conformance.md" });
     if up::stopping() {
         say("interrupted; rerun with --continue to run the remaining tests");
     }
     Ok(if failed.is_empty() && !up::stopping() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Whether `--chart` runs a test by default. Many kernels have no SCTP.
+fn is_for_chart(test: &str) -> bool {
+    let policy = test.contains(" Netpol ") && !test.contains("[Feature:SCTPConnectivity]");
+    test.starts_with("[sig-network]") && (page::lists(test) || policy)
 }
 
 /// Samples deterministically, so that `--continue` works.
@@ -151,7 +168,6 @@ fn run_tests(
     let agnhost = args.agnhost.clone().unwrap_or_else(|| args.suite.with_file_name("agnhost"));
     ensure!(agnhost.exists(), "{} not found: pass --agnhost (see CONTRIBUTING.md)", agnhost.display());
     build::run(Profile::Dev)?;
-    Registry::install()?;
     let mut artifacts = cluster::artifacts(Profile::Dev)?;
     let archive = directory.join("images.tar");
     step("build the test images", || images::write(&archive, &suite.images()?, &agnhost))?;
@@ -176,16 +192,25 @@ fn run_tests(
         alone,
         record: Mutex::new(record),
     };
-    thread::scope(|scope| {
-        let alone = scope.spawn(|| run.in_cluster(SERIAL_CLUSTER, &artifacts, &run.alone, 1, 2));
-        let together = run.in_cluster(CLUSTER, &artifacts, &run.together, run.jobs, args.nodes);
-        together.and(alone.join().unwrap_or_else(|cause| panic::resume_unwind(cause)))
-    })?;
+    if args.chart {
+        let images = Vec::from_iter(args.images.iter().chain([&archive]).cloned());
+        upstream::with_network(CHART_CLUSTER, args.nodes, &images, || {
+            run.many(CHART_CLUSTER, &run.together, run.jobs)?;
+            run.many(CHART_CLUSTER, &run.alone, 1)
+        })?;
+    } else {
+        Registry::install()?;
+        thread::scope(|scope| {
+            let alone = scope.spawn(|| run.in_cluster(SERIAL_CLUSTER, &artifacts, &run.alone, 1, 2));
+            let together = run.in_cluster(CLUSTER, &artifacts, &run.together, run.jobs, args.nodes);
+            together.and(alone.join().unwrap_or_else(|cause| panic::resume_unwind(cause)))
+        })?;
+    }
     Ok(run.record.into_inner().unwrap_or_else(PoisonError::into_inner))
 }
 
 impl Run<'_> {
-    /// Runs tests in a new cluster, `jobs` at a time, until they finish or Ctrl-C is pressed.
+    /// Runs tests in a new Skep cluster.
     fn in_cluster(&self, name: &str, artifacts: &Artifacts, tests: &[String], jobs: usize, nodes: u8) -> Result<()> {
         if tests.is_empty() {
             return Ok(());
@@ -200,6 +225,11 @@ impl Run<'_> {
         registry.publish(self.images, &Vec::from_iter(certs_dirs))?;
         let roomy = ["wait", "nodes", "--all", "--for=condition=DiskPressure=false", "--timeout=10s"];
         cluster.kubectl(&roomy).context("the disk of /var/lib/skep is nearly full; nodes will not accept pods")?;
+        self.many(name, tests, jobs)
+    }
+
+    /// Runs tests, `jobs` at a time, until they finish or Ctrl-C is pressed.
+    fn many(&self, cluster: &str, tests: &[String], jobs: usize) -> Result<()> {
         // Long tests mostly wait, and short ones are CPU-bound: half of the workers take the
         // longest remaining test, the others the shortest.
         let left: Mutex<VecDeque<&String>> = Mutex::new(tests.iter().collect());
@@ -209,7 +239,7 @@ impl Run<'_> {
         };
         let work = |worker: usize| -> Result<()> {
             while let Some(test) = next(worker) {
-                let Some(seen) = self.one(name, test)? else { break };
+                let Some(seen) = self.one(cluster, test)? else { break };
                 self.report(seen)?;
             }
             Ok(())

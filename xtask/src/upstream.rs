@@ -63,6 +63,17 @@ pub(crate) fn test_chart() -> Result<()> {
     Ok(())
 }
 
+/// Calls `work` while a new cluster runs the chart in the mode `network`, with further images.
+pub(crate) fn with_network(name: &str, nodes: u8, images: &[PathBuf], work: impl FnOnce() -> Result<()>) -> Result<()> {
+    let options = Options { cni: "none".to_owned(), kube_proxy: "none".to_owned() };
+    let result = start(name, nodes, &options, Profile::Dev).and_then(|()| {
+        step("load the test images", || shell::run(script(name, "load-image")?.args(images)))?;
+        step("install the chart", || shell::run(command("install.sh", Some(tools::HELM.directory()?))?.arg(name)))?;
+        work()
+    });
+    result.and(shell::run(&mut script(name, "down")?))
+}
+
 /// Measures kube-proxy and the chart in a new cluster, which is kept after a failure.
 pub(crate) fn measure_chart(services: u32) -> Result<()> {
     const NAME: &str = "chart";
