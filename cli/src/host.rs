@@ -19,7 +19,6 @@ pub(crate) mod status;
 pub(crate) mod uninstall;
 pub(crate) mod upgrade;
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -61,7 +60,7 @@ struct Record {
     #[serde(default)]
     owns_user: bool,
     /// The sysctls that a node changes, with their original values.
-    sysctls: BTreeMap<PathBuf, String>,
+    sysctls: skep_cni::Sysctls,
 }
 
 impl Record {

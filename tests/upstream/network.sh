@@ -24,6 +24,7 @@ is_unfit() { kubectl get events --field-selector reason=Unfit | grep "$1"; }
 traces() {
     for node in 1 2; do
         on $node sh -c 'find /sys/fs/bpf /var/lib/skep /etc/cni /opt/cni 2>/dev/null; ip -4 route list table all; ip rule; ls /sys/class/net'
+        on $node sysctl net.ipv4.{ip_forward,ip_forward_use_pmtu,conf.{all,default,eth0}.rp_filter}
     done | sort
     kubectl get nodes,leases,daemonsets,jobs,roles,clusterroles -A -o yaml | grep -ciE 'skep.?network|skep\.io|SkepIsUp' || true
 }

@@ -8,6 +8,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use skep_cni::Sysctls;
 use skep_join::{CaHash, Identity, Trust};
 use skep_server::{Token, TokenUse};
 
@@ -21,15 +22,6 @@ use super::{
 use super::{firewall, interfaces};
 use crate::config::{self, Config};
 use crate::health::NODE_HEALTH;
-
-/// The sysctls that a node changes, relative to `/proc/sys/net`.
-const SYSCTLS: [&str; 5] = [
-    "ipv4/ip_forward",
-    "ipv4/ip_forward_use_pmtu",
-    "ipv4/conf/all/rp_filter",
-    "ipv4/conf/default/rp_filter",
-    "ipv6/conf/all/forwarding",
-];
 
 /// The settings that must be the same on all machines of a cluster.
 const SHARED: [(&str, &str); 8] = [
@@ -207,8 +199,7 @@ impl Args {
             ensure!(is_same, "this machine is installed in another role: run `skep uninstall` first");
             return Ok(Record { sysctls: earlier.sysctls.clone(), ..*earlier });
         }
-        let paths = SYSCTLS.iter().filter(|_| has_node).map(|name| Path::new("/proc/sys/net").join(name));
-        let sysctls = paths.filter_map(|path| Some((path.clone(), fs::read_to_string(path).ok()?))).collect();
+        let sysctls = if has_node { Sysctls::observe() } else { Sysctls::default() };
         Ok(Record { has_server, has_node, owns_user: has_server && !user_exists()?, sysctls })
     }
 

@@ -112,12 +112,7 @@ async fn clean(node: &Node, record: &Record) -> Result<()> {
     if options.outside_runtime.is_some() {
         options.cni().uninstall().context("remove the CNI plugin")?;
     }
-    for (path, value) in &record.sysctls {
-        if fs::read_to_string(path).is_ok_and(|held| held != *value) {
-            fs::write(path, value).with_context(|| format!("write {}", path.display()))?;
-        }
-    }
-    Ok(())
+    record.sysctls.restore().context("restore the sysctls")
 }
 
 /// Keeps the results of other networks' sandboxes.

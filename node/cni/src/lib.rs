@@ -62,7 +62,7 @@ pub use overlay::{OVERHEAD_V4, OVERHEAD_V6, OVERLAY, ensure_overlay, remove_over
 pub use plugin::{LOOPBACK, PLUGIN, is_plugin, plugin_main};
 pub use route::{RouteRefused, RoutesApplied, remove_routes};
 pub use service::CniService;
-pub use sysctl::accept_router_advertisements;
+pub use sysctl::{Sysctls, accept_router_advertisements};
 pub use uplink::{Uplink, Uplinks};
 pub use wireguard::{
     PeerStatus, WIREGUARD_OVERHEAD_V4, WIREGUARD_OVERHEAD_V6, WireGuard, WireGuardStatus, remove_wireguard,

@@ -1,20 +1,52 @@
 //! Network sysctls, in the calling thread's network namespace.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use serde::{Deserialize, Serialize};
+
 /// Sysctls that every node needs: forwarding on, and reverse path filtering off, because BPF
 /// redirects make routing asymmetric.
-pub(crate) fn prepare_node(v6: bool) -> io::Result<()> {
-    if v6 {
-        set("ipv6/conf/all/forwarding", "1")?;
-    }
-    set("ipv4/ip_forward", "1")?;
+const NODE: [(&str, &str); 5] = [
+    ("ipv6/conf/all/forwarding", "1"),
+    ("ipv4/ip_forward", "1"),
     // Without this, `bpf_fib_lookup` ignores a route's MTU unless it is locked.
-    set("ipv4/ip_forward_use_pmtu", "1")?;
-    set("ipv4/conf/all/rp_filter", "0")?;
-    set("ipv4/conf/default/rp_filter", "0")
+    ("ipv4/ip_forward_use_pmtu", "1"),
+    ("ipv4/conf/all/rp_filter", "0"),
+    ("ipv4/conf/default/rp_filter", "0"),
+];
+
+/// The values of the sysctls that a node changes, by path.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sysctls(BTreeMap<PathBuf, String>);
+
+impl Sysctls {
+    /// Reads the current values.
+    #[must_use]
+    pub fn observe() -> Self {
+        Self(NODE.iter().filter_map(|(name, _)| Some((path(name), fs::read_to_string(path(name)).ok()?))).collect())
+    }
+
+    /// Writes the values back, except where an administrator has since replaced the node's.
+    ///
+    /// # Errors
+    /// A sysctl cannot be written.
+    pub fn restore(&self) -> io::Result<()> {
+        for (name, own) in NODE {
+            if let Some(original) = self.0.get(&path(name))
+                && fs::read_to_string(path(name)).is_ok_and(|current| current.trim() == own)
+            {
+                set(name, original.trim())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn prepare_node(v6: bool) -> io::Result<()> {
+    NODE.iter().filter(|(name, _)| v6 || name.starts_with("ipv4")).try_for_each(|(name, value)| set(name, value))
 }
 
 /// Makes an external interface accept router advertisements although the node forwards. Otherwise

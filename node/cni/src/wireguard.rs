@@ -171,7 +171,7 @@ impl WireGuard {
     }
 
     /// Routes the node's packets to a UDP port by the routing table, in the family of `own`. With
-    /// `is_required`, those without a route there are dropped.
+    /// `is_required`, those without a route there are dropped. Rules for other ports are removed.
     ///
     /// # Errors
     /// A netlink request fails.
@@ -187,6 +187,7 @@ impl WireGuard {
             true => self.links.replace_route(unreachable.clone()).await?,
             false => self.links.remove_route(unreachable.clone()).await?,
         }
+        let ports = RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port });
         let mut rule =
             self.links.handle.rule().add().table_id(TABLE.into()).priority(TABLE.into()).action(RuleAction::ToTable);
         rule.message_mut().header.family = unreachable.header.address_family;
@@ -195,11 +196,11 @@ impl WireGuard {
             // IPv6 forwards a neighbour's packet even if it has the node's source address.
             RuleAttribute::Iifname("lo".to_owned()),
             RuleAttribute::IpProtocol(IpProtocol::Udp),
-            RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port }),
+            ports.clone(),
         ]);
         match rule.execute().await.map_err(into_io) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-            added => added,
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+            _ => remove_rules(&self.links, Some(&ports)).await,
         }
     }
 
@@ -231,23 +232,32 @@ pub async fn remove_wireguard() -> io::Result<()> {
     if links.get(WIREGUARD_DEVICES[0]).await?.is_none() {
         return Ok(());
     }
-    for family in [IpVersion::V4, IpVersion::V6] {
-        let rules: Vec<_> = links.handle.rule().get(family).execute().try_collect().await.map_err(into_io)?;
-        let is_own = |attributes: &[_]| attributes.contains(&RuleAttribute::Protocol(PROTOCOL));
-        for rule in rules.into_iter().filter(|rule| rule.header.table == TABLE && is_own(&rule.attributes)) {
-            // A host without IPv6 lists the rules of IPv4 again, and finds none to remove.
-            match links.handle.rule().del(rule).execute().await.map_err(into_io) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
-        }
-    }
+    remove_rules(&links, None).await?;
     for route in own_routes(&links).await? {
         links.remove_route(route).await?;
     }
     for name in WIREGUARD_DEVICES.into_iter().rev() {
         if let Some(device) = links.get(name).await? {
             links.delete(device.index).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the routing table's rules, except those with the attribute `kept`.
+async fn remove_rules(links: &Links, kept: Option<&RuleAttribute>) -> io::Result<()> {
+    for family in [IpVersion::V4, IpVersion::V6] {
+        let rules: Vec<_> = links.handle.rule().get(family).execute().try_collect().await.map_err(into_io)?;
+        let is_stale = |attributes: &[RuleAttribute]| {
+            attributes.contains(&RuleAttribute::Protocol(PROTOCOL))
+                && kept.is_none_or(|kept| !attributes.contains(kept))
+        };
+        for rule in rules.into_iter().filter(|rule| rule.header.table == TABLE && is_stale(&rule.attributes)) {
+            // A host without IPv6 lists the rules of IPv4 again, and finds none to remove.
+            match links.handle.rule().del(rule).execute().await.map_err(into_io) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
         }
     }
     Ok(())

@@ -12,7 +12,7 @@ use kube::api::{ListParams, Patch, PatchParams};
 use kube::runtime::watcher::Config;
 use kube::{Api, Client};
 use serde_json::json;
-use skep_cni::Install;
+use skep_cni::{Install, Sysctls};
 use skep_informer::{EventType, Recorder, SharedWatch};
 use skep_netstream::Replica;
 use skep_observe::{Lookups, Preflight};
@@ -27,6 +27,8 @@ pub const NETWORK_READY_REASON: &str = "SkepIsUp";
 /// The parent of all pods with each cgroup driver, and the same in kind.
 const PODS_CGROUPS: [&str; 4] =
     ["kubepods.slice", "kubepods", "kubelet.slice/kubelet-kubepods.slice", "kubelet/kubepods"];
+/// The file in the state directory that has the sysctls from before the first start.
+const SYSCTLS: &str = "sysctls.json";
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -82,8 +84,8 @@ pub async fn run_addon(
     ended
 }
 
-/// Removes the CNI plugin, the pods' interfaces and leases, the routes and the tunnel devices. No
-/// daemon may be running.
+/// Removes the CNI plugin, the pods' interfaces and leases, the routes and the tunnel devices, and
+/// restores the sysctls. No daemon may be running.
 ///
 /// # Errors
 /// The first thing that cannot be removed.
@@ -93,7 +95,28 @@ pub async fn remove_addon(state_dir: &Path) -> Result<()> {
     skep_cni::remove_routes().await.context("remove routes")?;
     skep_cni::remove_overlay(None).await.context("remove the tunnel device")?;
     skep_cni::remove_wireguard().await.context("remove the WireGuard devices")?;
+    restore_sysctls(state_dir).context("restore the sysctls")?;
     skep_cri::remove_tree(&state_dir.join("cni")).context("remove the pods' leases")
+}
+
+fn save_sysctls(state_dir: &Path) -> Result<()> {
+    let file = state_dir.join(SYSCTLS);
+    if !file.exists() {
+        skep_durable::write(&file, &serde_json::to_vec(&Sysctls::observe())?, 0o600)?;
+    }
+    Ok(())
+}
+
+fn restore_sysctls(state_dir: &Path) -> Result<()> {
+    let file = state_dir.join(SYSCTLS);
+    if !file.exists() {
+        return Ok(());
+    }
+    // A successor that is installed already relies on forwarding.
+    if cni(state_dir).foreign_config().is_none() {
+        serde_json::from_slice::<Sysctls>(&std::fs::read(&file)?)?.restore()?;
+    }
+    Ok(std::fs::remove_file(file)?)
 }
 
 /// The chart mounts the runtime's directories at these paths.
@@ -114,6 +137,7 @@ impl Addon {
             None => skep_cri::Cgroups::detect()?.unified().dir("/"),
         };
         let pods = PODS_CGROUPS.iter().map(|name| root.join(name)).find(|dir| dir.is_dir());
+        save_sysctls(&self.node.options.state_dir).context("save the sysctls")?;
         self.node.open(&root, pods.as_ref().unwrap_or(&root)).await?.set_lookups(lookups);
         cni(&self.node.options.state_dir)
             .install_plugins(Path::new("/proc/self/exe"))
