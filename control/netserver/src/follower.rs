@@ -28,6 +28,7 @@ pub(crate) struct Follower {
     pub(crate) wake: Arc<Notify>,
     /// The node's first request, until the first update.
     hello: Option<FollowRequest>,
+    accepts_patches: bool,
     /// The revisions of the last update and of the last acknowledgement.
     sent: u64,
     acked: u64,
@@ -50,11 +51,13 @@ pub(crate) struct Follower {
 impl Follower {
     pub(crate) fn new(serial: u64, hello: FollowRequest, end: CancellationToken) -> Self {
         let (wake, has_left, pods, policies, in_flight) = Default::default();
+        let accepts_patches = hello.accepts_patches;
         let (hello, _end) = (Some(FollowRequest { partial: None, ..hello }), end.drop_guard());
         Self {
             serial,
             wake,
             hello,
+            accepts_patches,
             sent: 0,
             acked: 0,
             partial: None,
@@ -129,9 +132,9 @@ impl Follower {
         let Delta { mut entries, retain: retain_shared, since } = match self.hello.take() {
             Some(hello) if hello.digest == log.digest => Delta::default(),
             // A later revision than the server's is from before a restore of the store.
-            Some(hello) if hello.revision > revision => Delta { since: None, ..log.since(0) },
-            Some(hello) => Delta { since: None, ..log.since(hello.revision) },
-            None if log.head > self.sent => log.since(self.sent),
+            Some(hello) if hello.revision > revision => Delta { since: None, ..log.since(0, false) },
+            Some(hello) => Delta { since: None, ..log.since(hello.revision, false) },
+            None if log.head > self.sent => log.since(self.sent, self.accepts_patches),
             None => Delta::default(),
         };
         let retain_private = self.flush_private(node, interest, &mut entries);

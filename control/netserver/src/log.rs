@@ -1,14 +1,17 @@
 //! The shared entries in the order of their last change. Snapshots, deltas and resumption are all
 //! ranges of this log.
 
+mod patches;
+
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use bytes::Bytes;
 use prost::Message as _;
 use skep_netstream::Key;
-use skep_netstream::v1::Hashes;
+use skep_netstream::v1::{Hashes, Kind};
 use tokio::time::Instant;
 
+use self::patches::Patches;
 use crate::record::Encoded;
 
 /// Deletions of Services, EndpointSlices, Nodes and Namespaces that a server remembers. A node that
@@ -38,6 +41,7 @@ struct Change {
     /// `None` for a deletion.
     hash: Option<u64>,
     bytes: Bytes,
+    patches: Option<Box<Patches>>,
     seen: Instant,
 }
 
@@ -64,9 +68,11 @@ impl Log {
         self.serial += 1;
         self.head = self.head.max(revision);
         let position = (revision.max(former.map_or(0, |at| at.0)), self.serial);
-        former.and_then(|at| self.changes.remove(&at));
         let bytes = entry.map_or_else(|| deletion(&key), |entry| entry.bytes);
-        self.changes.insert(position, Change { hash, bytes, seen });
+        let base = former.and_then(|at| self.changes.remove_entry(&at)).filter(|_| key.kind == i32::from(Kind::Slice));
+        let patches =
+            base.and_then(|(at, base)| base.patches.unwrap_or_default().then(base.bytes, at.0, bytes.clone()));
+        self.changes.insert(position, Change { hash, bytes, patches: patches.map(Box::new), seen });
         if hash.is_some() {
             self.positions.insert(key, position);
             return true;
@@ -83,14 +89,15 @@ impl Log {
     }
 
     /// The changes for a node that has all those up to `revision`. 0 gives a snapshot.
-    pub(crate) fn since(&self, revision: u64) -> Delta {
+    pub(crate) fn since(&self, revision: u64, with_patches: bool) -> Delta {
         let (first, is_complete) = ((revision.saturating_add(1), 0), revision >= self.floor && revision > 0);
         let changes = self.changes.range(first..).map(|(_, change)| change);
         let changes = changes.filter(|change| is_complete || change.hash.is_some());
         let older = || self.changes.range(..first).filter_map(|(_, change)| change.hash).collect();
+        let patched = |change: &Change| change.patches.as_ref().filter(|_| with_patches)?.since(revision);
         Delta {
             since: changes.clone().next().map(|change| change.seen),
-            entries: changes.map(|change| change.bytes.clone()).collect(),
+            entries: changes.map(|change| patched(change).unwrap_or_else(|| change.bytes.clone())).collect(),
             retain: (!is_complete).then(|| Hashes { hashes: older() }),
         }
     }

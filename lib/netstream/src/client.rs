@@ -209,7 +209,8 @@ impl Client {
         // Acknowledgements begin after the first update. Earlier marks may be of another history.
         let (begin, begun) = tokio::sync::oneshot::channel::<Marks>();
         let later = stream::once(begun).flat_map(|marks| stream::iter(marks).flat_map(acks));
-        let requests = stream::iter([FollowRequest { revision, digest, partial: None }]).chain(later);
+        let requests =
+            stream::iter([FollowRequest { revision, digest, partial: None, accepts_patches: true }]).chain(later);
         let opened = timeout(OPEN_TIMEOUT, self.grpc().follow(requests)).await;
         let mut updates = opened.map_err(|_| Status::deadline_exceeded("timed out"))??.into_inner();
         let (mut entries, mut begin) = (Vec::new(), Some(begin));
@@ -236,7 +237,11 @@ fn acks((marked, partial): Marks) -> impl Stream<Item = FollowRequest> + Send {
         WatchStream::new(marked.clone()).map(drop),
         WatchStream::from_changes(partial.clone()).map(drop),
     );
-    changes.map(move |()| FollowRequest { revision: *marked.borrow(), digest: 0, partial: partial.borrow().clone() })
+    changes.map(move |()| FollowRequest {
+        revision: *marked.borrow(),
+        partial: partial.borrow().clone(),
+        ..FollowRequest::default()
+    })
 }
 
 /// An older server answers with 403 or 404. A server with the stream never uses these codes.

@@ -32,7 +32,7 @@ impl Key {
         let ObjectName { namespace, name } = self.name.clone();
         let parts = |value| [&self.kind.to_be_bytes()[..], namespace.as_bytes(), name.as_bytes(), value].join(&0);
         let hash = value.as_deref().map_or(0, |value| hash(parts(value)));
-        Entry { kind: self.kind, namespace, name, value, hash, revision, trigger_time_us: 0 }
+        Entry { kind: self.kind, namespace, name, value, hash, revision, ..Entry::default() }
     }
 }
 

@@ -26,6 +26,7 @@ mod entry;
 mod fallback;
 mod object;
 mod partial;
+mod patch;
 mod reader;
 mod replica;
 pub mod report;

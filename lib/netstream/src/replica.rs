@@ -10,6 +10,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::client::{Diverged, Sink};
 use crate::entry::Key;
+use crate::patch;
 use crate::v1::{Commit, Entry, Hashes, Kind, Partial};
 
 /// A reader with this many more pending keys than there are entries gets a new list instead.
@@ -146,6 +147,7 @@ impl Sink for Replica {
         let decode = |encoded: &Bytes| Some((Entry::decode(encoded.clone()).ok()?, Bytes::copy_from_slice(encoded)));
         let entries = entries.iter().map(decode).collect::<Option<Vec<_>>>();
         self.change(|state| {
+            let entries: Option<Vec<_>> = entries.and_then(|all| all.into_iter().map(|it| state.expand(it)).collect());
             let changes = entries.map(|entries| state.plan(entries, commit));
             let changes = changes.filter(|changes| state.digest_after(changes) == commit.digest);
             state.has_diverged = changes.is_none();
@@ -167,6 +169,17 @@ impl Sink for Replica {
 type Changes = HashMap<Key, Option<Held>>;
 
 impl State {
+    /// Applies an entry's patches, if it has any, to the current value.
+    fn expand(&self, (entry, encoded): (Entry, Bytes)) -> Option<(Entry, Bytes)> {
+        if entry.patches.is_empty() {
+            return Some((entry, encoded));
+        }
+        let key = Key { kind: entry.kind, name: ObjectName::new(&entry.namespace, &entry.name) };
+        let entry = patch::expand(&key, &entry, Entry::decode(self.entries.get(&key)?.encoded.clone()).ok()?)?;
+        let encoded = entry.encode_to_vec().into();
+        Some((entry, encoded))
+    }
+
     fn plan(&self, entries: impl IntoIterator<Item = (Entry, Bytes)>, commit: &Commit) -> Changes {
         let mut changes = Changes::new();
         for (Entry { kind, namespace, name, value, hash, .. }, encoded) in entries {

@@ -85,7 +85,11 @@ impl World {
         let (revision, digest) = replica.position();
         self.state.connect(
             hash(name),
-            Follower::new(1, FollowRequest { revision, digest, partial: None }, CancellationToken::new()),
+            Follower::new(
+                1,
+                FollowRequest { revision, digest, partial: None, accepts_patches: name != "older" },
+                CancellationToken::new(),
+            ),
         );
     }
 
@@ -225,6 +229,40 @@ fn address(pod: &Pod) -> Option<IpAddr> {
 
 proptest! {
     #[test]
+fn a_replaced_endpoint_takes_a_tenth_of_the_bytes_unless_the_node_is_older_or_far_behind() {
+    let mut world = World::default();
+    let [current, slow, stalled, older] = ["current", "slow", "stalled", "older"].map(|it| (it, world.join(it)));
+    let replace = |world: &mut World, count: u32| {
+        let endpoint = |at| json!({"addresses": [format!("10.42.{}.{at}", u8::from(at < count))], "nodeName": "n"});
+        let meta = json!({"labels": {"kubernetes.io/service-name": "checkout"},
+            "annotations": {"endpoints.kubernetes.io/last-change-trigger-time": "2027-01-01T00:00:00Z"}});
+        let endpoints = Vec::from_iter((0..100_u32).map(endpoint));
+        let slice = json!({"metadata": meta, "addressType": "IPv4", "ports": [{"port": 80}], "endpoints": endpoints});
+        world.write(SLICES, "production/checkout-x7k2p", slice);
+    };
+    let sent = |world: &mut World, (name, replica): &(&str, Replica)| {
+        let (entries, commit) = world.state.flush(hash(name), 1).unwrap();
+        replica.apply(entries.clone(), &commit).unwrap();
+        prost::Message::encoded_len(&skep_netstream::v1::Update { entries, commit: Some(commit) })
+    };
+    replace(&mut world, 0);
+    for node in [&current, &slow, &stalled, &older] {
+        sent(&mut world, node);
+    }
+    let (slices, mut whole) = (list::<k8s_openapi::api::discovery::v1::EndpointSlice>, 0);
+    for count in 1..=30 {
+        replace(&mut world, count);
+        whole = sent(&mut world, &older);
+        for node in [&current].into_iter().chain((count % 3 == 0).then_some(&slow)) {
+            let bytes = sent(&mut world, node);
+            assert!(bytes * 10 <= whole, "{}: {bytes} of {whole} bytes", node.0);
+            assert_eq!(slices(&node.1), slices(&older.1));
+        }
+    }
+    assert_eq!(sent(&mut world, &stalled), whole);
+}
+
+#[test]
     fn a_nodes_view_gives_the_same_verdicts_as_all_objects(steps in prop::collection::vec(step(), 1..60)) {
         let mut world = World::default();
         for name in ["n0", "n1"] { world.write(NAMESPACES, name, json!({})); }
