@@ -27,6 +27,7 @@ mod request;
 mod resize;
 mod review;
 mod runtime;
+mod scale_target;
 mod service_account;
 mod storage;
 mod tolerations;
@@ -158,6 +159,7 @@ const VALIDATING: &[(&str, Validate)] = &[
     (addresses::DENY_EXTERNAL_IPS, addresses::deny_external_ips),
     (addresses::NAME, addresses::check),
     (grants::NAME, grants::check),
+    (scale_target::NAME, scale_target::check),
     (pod_certificates::NAME, pod_certificates::check_signing),
     (devices::NAME, devices::check),
     (policy::expressions::NAME, policy::expressions::check),

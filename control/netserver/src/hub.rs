@@ -56,6 +56,7 @@ pub(crate) struct Hub {
 pub(crate) struct NodeLimits {
     pub(crate) streams: Arc<Semaphore>,
     pub(crate) waits: Semaphore,
+    pub(crate) wakes: Semaphore,
 }
 
 impl Default for Hub {
@@ -132,7 +133,7 @@ impl Hub {
                 all.retain(|_, limits| limits.strong_count() > 0);
             }
             let (streams, waits) = (Semaphore::new(NODE_STREAMS_MAX).into(), Semaphore::new(NODE_WAITS_MAX));
-            let limits = Arc::new(NodeLimits { streams, waits });
+            let limits = Arc::new(NodeLimits { streams, waits, wakes: Semaphore::new(skep_netstream::WAKES_MAX) });
             all.insert(node, Arc::downgrade(&limits));
             limits
         })

@@ -6,7 +6,7 @@
 //! private: a node gets those of its `interest`. Nodes acknowledge revisions, and servers tell each
 //! other about their nodes in Leases (`peers`). On that rest the waits of pods (`wait`), and
 //! `skep net wait` and `lag` (`site`). A `preview` of policies asks the nodes for the connections
-//! that they have `observed`.
+//! that they have `observed`. A node can `wake` a Service that is scaled to zero.
 //!
 //! Invariants:
 //! * an entry is encoded once. A write that changes no entry wakes no node;
@@ -41,6 +41,7 @@ mod services;
 mod site;
 mod state;
 mod wait;
+mod wake;
 
 use std::sync::Arc;
 
@@ -55,10 +56,11 @@ use self::preview::Previewer;
 pub use self::record::Settings;
 use self::service::StreamSite;
 use self::site::ReportSite;
+use self::wake::Waker;
 
 /// The network stream of one API server.
 #[derive(Clone)]
-pub struct NetworkServer(Arc<Hub>, Arc<Previewer>);
+pub struct NetworkServer(Arc<Hub>, Arc<Previewer>, Arc<Waker>);
 
 impl NetworkServer {
     /// Follows the watch cache of `api` until `stop`. `identity` identifies the server, also after
@@ -66,6 +68,7 @@ impl NetworkServer {
     pub fn start(api: &ApiServer, identity: &str, settings: Settings, stop: &CancellationToken) -> Self {
         let (hub, client) = (Arc::new(Hub::default()), api.client("system:apiserver", &["system:masters"]));
         let previewer = Arc::new(Previewer::new(api, &hub, settings.clone()));
+        let waker = Arc::new(Waker::new(client.clone(), settings.pod_ranges.clone()));
         api.set_advisor(Arc::downgrade(&previewer) as _);
         let (own, api, lease, stop) = (Arc::clone(&hub), api.clone(), peers::lease_name(identity), stop.clone());
         tokio::spawn(async move {
@@ -79,18 +82,19 @@ impl NetworkServer {
                 supervise("network-housekeeping", &stop, || until_stop(housekeeping::run(&own, &client).boxed())),
             );
         });
-        Self(hub, previewer)
+        Self(hub, previewer, waker)
     }
 
     /// The same API server, which also serves the stream and its reports.
     #[must_use]
     pub fn add_to(&self, api: ApiServer) -> ApiServer {
-        api.with_site(Arc::new(StreamSite(Arc::clone(&self.0)))).with_site(Arc::new(ReportSite::new(&self.0, &self.1)))
+        api.with_site(Arc::new(StreamSite(Arc::clone(&self.0), Arc::clone(&self.2))))
+            .with_site(Arc::new(ReportSite::new(&self.0, &self.1)))
     }
 
     /// A transport for a node in this process.
     pub fn transport(&self, node: Caller) -> Transport {
-        let site = Arc::new(StreamSite(Arc::clone(&self.0)));
+        let site = Arc::new(StreamSite(Arc::clone(&self.0), Arc::clone(&self.2)));
         Transport::new(tower::service_fn(move |request: http::Request<tonic::body::Body>| {
             site.answer(request.map(service::boxed), node.clone()).map(|answer| Ok(answer.map(tonic::body::Body::new)))
         }))

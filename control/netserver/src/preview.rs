@@ -363,7 +363,7 @@ impl Flow {
     }
 }
 
-fn is_enforced(policy: &impl Resource) -> bool {
+pub(crate) fn is_enforced(policy: &impl Resource) -> bool {
     policy.annotations().get(AUDIT).is_none_or(|value| value != "true")
 }
 

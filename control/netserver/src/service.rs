@@ -13,7 +13,10 @@ use http_body_util::BodyExt as _;
 use skep_apiserver::{Body, Caller, Site};
 use skep_netmodel::ObjectName;
 use skep_netstream::v1::network_server::{Network, NetworkServer, SERVICE_NAME};
-use skep_netstream::v1::{Commit, FindPodRequest, FindPodResponse, FollowRequest, Update, WaitRequest, WaitResponse};
+use skep_netstream::v1::{
+    Commit, FindPodRequest, FindPodResponse, FollowRequest, Update, WaitRequest, WaitResponse, WakeRequest,
+    WakeResponse,
+};
 use skep_netstream::{WAIT_MAX, hash};
 use skep_telemetry::{Buckets, Component, Counter, Histogram};
 use tokio::sync::{Notify, oneshot};
@@ -26,6 +29,7 @@ use crate::follower::Follower;
 use crate::hub::{Hub, tenant_of};
 use crate::interest::NodeId;
 use crate::state::State;
+use crate::wake::Waker;
 use crate::{site, wait};
 
 /// A node may follow the stream if it may read this. The request also passes fairness and the audit
@@ -62,11 +66,12 @@ static SENT: LazyLock<Counter> = LazyLock::new(|| {
     Component::ApiServer.registry().counters("skep_network_sent_bytes", help).get_or_create(&Vec::new()).clone()
 });
 
-pub(crate) struct StreamSite(pub(crate) Arc<Hub>);
+pub(crate) struct StreamSite(pub(crate) Arc<Hub>, pub(crate) Arc<Waker>);
 
 /// The service for one request of a node.
 struct NodeService {
     hub: Arc<Hub>,
+    waker: Arc<Waker>,
     caller: Caller,
     node: NodeId,
 }
@@ -94,7 +99,8 @@ impl Site for StreamSite {
             let refusal = Status::unauthenticated("the network stream needs a node's client certificate");
             return Box::pin(std::future::ready(refusal.into_http()));
         };
-        let service = NetworkServer::new(NodeService { hub: Arc::clone(&self.0), caller, node });
+        let service =
+            NetworkServer::new(NodeService { hub: Arc::clone(&self.0), waker: Arc::clone(&self.1), caller, node });
         let answer = service.max_decoding_message_size(REQUEST_BYTES_MAX).call(request);
         Box::pin(answer.map(|Ok(response)| response.map(boxed)))
     }
@@ -160,6 +166,14 @@ impl Network for NodeService {
         let waited = self.caller.stop_token().run_until_cancelled_owned(waited).await;
         let problem = waited.ok_or_else(|| Status::unavailable("the server is stopping"))?.err().unwrap_or_default();
         Ok(Response::new(WaitResponse { problem, has_service: services.is_some_and(|all| !all.is_empty()) }))
+    }
+
+    async fn wake(&self, request: Request<WakeRequest>) -> Result<Response<WakeResponse>, Status> {
+        let limits = self.hub.limits_of(self.node);
+        let _permit = limits.wakes.try_acquire().map_err(|_| Status::resource_exhausted("too many wake requests"))?;
+        self.check_follows().await?;
+        let is_allowed = self.waker.wake(&self.hub, self.node, &request.into_inner()).await?;
+        Ok(Response::new(WakeResponse { is_allowed }))
     }
 
     async fn find_pod(&self, request: Request<FindPodRequest>) -> Result<Response<FindPodResponse>, Status> {

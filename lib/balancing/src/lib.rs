@@ -5,6 +5,8 @@
 
 #![forbid(unsafe_code)]
 
+pub mod sleep;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 

@@ -21,13 +21,20 @@ use tower::util::BoxCloneSyncService;
 use crate::fallback;
 use crate::replica::Replica;
 use crate::v1::network_client::NetworkClient;
-use crate::v1::{Commit, FindPodRequest, FindPodResponse, FollowRequest, Partial, Phase, WaitRequest, WaitResponse};
+use crate::v1::{
+    Commit, FindPodRequest, FindPodResponse, FollowRequest, Partial, Phase, WaitRequest, WaitResponse, WakeRequest,
+};
 
 /// How long the start, the availability or the termination of a pod waits for other nodes. The pod
 /// then goes on, and gets an Event that names them.
 #[doc(alias = "limit")]
 pub const WAIT_MAX: Duration = Duration::from_secs(10);
 
+/// A node's concurrent requests to wake a Service. Further ones are refused, and repeated later.
+#[doc(alias = "limit")]
+pub const WAKES_MAX: usize = 16;
+
+const WAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Concurrent waits of a node. Each takes one of its connection's HTTP/2 streams.
 const WAITS: PoolLimits = PoolLimits { permits: 128, tenant_permits: 110, tenant_waiters: usize::MAX };
 /// How long after its timeout the response to a wait may arrive.
@@ -188,6 +195,16 @@ impl Client {
     /// Looks up a pod of the cluster. `None` if the server does not respond in time.
     pub async fn find_pod(&self, request: FindPodRequest) -> Option<FindPodResponse> {
         Some(timeout(FIND_TIMEOUT, self.grpc().find_pod(request)).await.ok()?.ok()?.into_inner())
+    }
+
+    /// Reports a connection that waits for a Service to wake. Returns whether the policies would
+    /// allow it. Repeat the call while the connection waits.
+    ///
+    /// # Errors
+    /// The server is unreachable or busy, or does not know the Service or the client yet.
+    pub async fn wake(&self, request: WakeRequest) -> Result<bool, Status> {
+        let response = timeout(WAKE_TIMEOUT, self.grpc().wake(request)).await;
+        Ok(response.map_err(|_| Status::deadline_exceeded("timed out"))??.into_inner().is_allowed)
     }
 
     fn grpc(&self) -> NetworkClient<Transport> {

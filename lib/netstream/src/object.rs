@@ -206,12 +206,14 @@ impl Streamed for Service {
             LoadBalancerIngress { ip, ip_mode, hostname, ports: None }
         };
         let balancer = ingress.map(|all| LoadBalancerStatus { ingress: Some(all.iter().map(address).collect()) });
+        let status =
+            ServiceStatus { load_balancer: balancer, conditions: skep_netmodel::sleep::Sleep::conditions(self) };
         let value = ServiceValue {
             labels: kept(self.labels(), |key| [HEADLESS, PROXY_NAME].contains(&key)),
             annotations: kept(self.annotations(), |key| key.starts_with(SERVICE_ANNOTATIONS)),
             created: self.metadata.creation_timestamp.as_ref().map(|time| time.0.as_second()),
             spec: self.spec.clone().map(without_unused),
-            status: balancer.map(|balancer| ServiceStatus { load_balancer: Some(balancer), conditions: None }),
+            status: (status != ServiceStatus::default()).then_some(status),
         };
         serde_json::to_vec(&value).ok().map(Bytes::from)
     }

@@ -7,6 +7,7 @@ mod validate;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ClientIPConfig, Service, ServiceSpec, SessionAffinityConfig};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use skep_balancing::sleep::{Settings, State};
 
 use crate::field::{Errors, default_text};
 use crate::kind::Kind;
@@ -55,6 +56,18 @@ impl Kind for Services {
             {
                 status.load_balancer = Some(Default::default());
             }
+        }
+    }
+
+    /// Records the workload that new annotations name, which admission then authorizes. Annotations
+    /// that an older version has stored unchecked get no state.
+    fn record_times(new: &mut Service, old: Option<&Service>, now: Timestamp) {
+        if let Some(settings) = Settings::of(new)
+            && old.and_then(Settings::of).as_ref() != Some(&settings)
+            && State::of(new).is_none_or(|state| state.target != settings.target)
+        {
+            let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
+            State::set(new, Some(&State::new(settings.target, now)));
         }
     }
 

@@ -292,6 +292,10 @@ pub(super) fn balancing(errors: &mut Errors, new: &Service, old: Option<&Service
     };
     let stored = old.map(invalid).unwrap_or_default();
     invalid(new).iter().filter(|one| !stored.contains(one)).for_each(|one| errors.invalid_annotation(one));
+    let invalid = |service: &Service| skep_balancing::sleep::Settings::parse(service).err();
+    if let Some(one) = invalid(new).filter(|one| old.and_then(invalid).as_ref() != Some(one)) {
+        errors.invalid_annotation(&one);
+    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,209 @@
+//! Passes a node's request to wake a Service on to the controller, in the Service's status.
+//!
+//! A node has no policies for pods that do not exist, so they are evaluated here (ADR 354).
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Container, ContainerPort, Namespace, Pod, PodTemplateSpec, Service};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kube::api::{ObjectMeta, PostParams};
+use kube::{Api, Client};
+use serde_json::Value;
+use skep_fair::{FairPool, PoolLimits};
+use skep_netmodel::reference::{Cluster, Party, Target, allowed};
+use skep_netmodel::sleep::{self, Phase};
+use skep_netstream::v1::WakeRequest;
+use skep_telemetry::{Component, Counter, Family, Labels, labels};
+use tonic::Status;
+
+use crate::hub::{Hub, blocking, tenant_of};
+use crate::interest::NodeId;
+use crate::observed::decode;
+use crate::preview::is_enforced;
+use crate::record::Encoded;
+use crate::state::State;
+
+/// Requests to wake a Service that a server handles at a time, a quarter of them for the clients of
+/// one namespace. Further ones wait for their turn.
+#[doc(alias = "limit")]
+const WAKES_AT_ONCE: usize = 16;
+const TURNS: PoolLimits = PoolLimits { permits: WAKES_AT_ONCE, tenant_permits: WAKES_AT_ONCE / 4, tenant_waiters: 256 };
+/// For this many seconds after a wake, requests come from nodes that have not seen it yet.
+const JUST_AWAKE_S: std::ops::Range<i64> = 0..2;
+const ATTEMPTS_MAX: usize = 4;
+
+pub(crate) struct Waker {
+    client: Client,
+    pod_ranges: Vec<IpNet>,
+    turns: FairPool,
+    results: Family<Labels, Counter>,
+}
+
+/// The entries that decide on a connection.
+struct Scene {
+    source: IpAddr,
+    /// The namespace and the entry of the pod at `source`.
+    client: Option<(String, Encoded)>,
+    namespaces: Vec<Namespace>,
+    policies: Vec<Encoded>,
+    cluster_policies: Vec<Encoded>,
+}
+
+impl Waker {
+    pub(crate) fn new(client: Client, pod_ranges: Vec<IpNet>) -> Self {
+        let help = "Requests of nodes to wake a Service, by result";
+        let results = Component::ApiServer.registry().counters("skep_network_wake_requests", help);
+        Self { client, pod_ranges, turns: FairPool::new(TURNS), results }
+    }
+
+    /// Returns whether the policies allow the connection.
+    pub(crate) async fn wake(&self, hub: &Hub, node: NodeId, request: &WakeRequest) -> Result<bool, Status> {
+        let result = self.handle(hub, node, request).await;
+        let label = result.as_ref().map_or("failed", |is_allowed| if *is_allowed { "allowed" } else { "denied" });
+        self.results.get_or_create(&labels([("result", label)])).inc();
+        result
+    }
+
+    async fn handle(&self, hub: &Hub, node: NodeId, request: &WakeRequest) -> Result<bool, Status> {
+        let mut scene = hub.read(&tenant_of(node), |state| self.observe(state, node, request)).await?;
+        let client = scene.as_ref().and_then(|scene| scene.client.as_ref());
+        let tenant = client.map_or_else(|| format!("to/{}", request.namespace), |(namespace, _)| namespace.clone());
+        let turn = self.turns.acquire(&tenant).await.map_err(|full| Status::resource_exhausted(full.to_string()))?;
+        let (turn, services) = (Arc::new(turn), Api::<Service>::namespaced(self.client.clone(), &request.namespace));
+        let unavailable = |error: kube::Error| Status::unavailable(error.to_string());
+        for _ in 0..ATTEMPTS_MAX {
+            let mut service = services.get(&request.name).await.map_err(unavailable)?;
+            let mut state = sleep::State::of(&service).ok_or_else(unknown)?;
+            if let Some(scene) = scene.take().filter(|it| !it.policies.is_empty() || !it.cluster_policies.is_empty()) {
+                let template = self.template(&request.namespace, &state.target).await.map_err(unavailable)?;
+                let (pod, port) = backend(&service, template, request).ok_or_else(unknown)?;
+                // The pod's address will be somewhere in this range.
+                let range = self.pod_ranges.iter().find(|range| range.addr().is_ipv4() == scene.source.is_ipv4());
+                let address = range.map_or(IpAddr::from([0_u8; 4]), IpNet::broadcast);
+                let (protocol, turn) = (request.protocol.clone(), Arc::clone(&turn));
+                let evaluate = move || {
+                    let _turn = turn;
+                    scene.allows(Party { address, pod: Some(&pod) }, Target { protocol: &protocol, port })
+                };
+                if !blocking(evaluate).await {
+                    return Ok(false);
+                }
+            }
+            let now = Timestamp::now();
+            let is_late =
+                state.phase == Phase::Awake && JUST_AWAKE_S.contains(&(now.as_second() - state.since.as_second()));
+            if is_late || state.phase == Phase::Waking || state.wake_requested.replace(now).is_some() {
+                return Ok(true);
+            }
+            sleep::State::set(&mut service, Some(&state));
+            match services.replace_status(&request.name, &PostParams::default(), &service).await {
+                Err(kube::Error::Api(status)) if status.is_conflict() => {}
+                written => return written.map(|_| true).map_err(unavailable),
+            }
+        }
+        Err(Status::aborted("the Service keeps changing"))
+    }
+
+    /// `None` if the client is the node, which no policy keeps from its own pods.
+    fn observe(&self, state: &State, node: NodeId, request: &WakeRequest) -> Result<Option<Scene>, Status> {
+        // This also keeps a made-up name out of URLs.
+        if !state.services.has_selector(&request.namespace, &request.name) {
+            return Err(unknown());
+        }
+        if request.source.is_empty() {
+            return Ok(None);
+        }
+        let source = request.source.parse::<IpAddr>().map_err(|_| Status::invalid_argument("invalid source"))?;
+        let (source, interest) = (source.to_canonical(), &state.interest);
+        let client =
+            interest.pod_at(source).and_then(|it| Some((it.namespace.clone(), interest.pod(it)?.entry.clone())));
+        if client.is_none()
+            && self.pod_ranges.iter().any(|range| range.contains(&source))
+            && (interest.has_policies(&request.namespace) || interest.own(node).1.next().is_some())
+        {
+            return Err(Status::unavailable("no pod's status has the source address yet"));
+        }
+        let other = client.as_ref().map(|(namespace, _)| namespace).filter(|it| **it != request.namespace);
+        let names = std::iter::once(&request.namespace).chain(other);
+        let entries = |name: &str| interest.policies_in(name).map(|(_, entry)| entry.clone()).collect::<Vec<_>>();
+        let namespace = |name: &String| {
+            let (labels, name) = (interest.namespace_labels(name).cloned(), Some(name.clone()));
+            Namespace { metadata: ObjectMeta { labels, name, ..ObjectMeta::default() }, ..Namespace::default() }
+        };
+        let (namespaces, policies) =
+            (names.clone().map(namespace).collect(), names.flat_map(|it| entries(it)).collect());
+        Ok(Some(Scene { source, client, namespaces, policies, cluster_policies: entries("") }))
+    }
+
+    /// The workload's `spec.template`; empty if it has none.
+    async fn template(&self, namespace: &str, target: &sleep::Target) -> kube::Result<PodTemplateSpec> {
+        let sleep::Target { group, resource, name } = target;
+        let prefix = match group.as_str() {
+            "" => "/api/v1".to_owned(),
+            "apps" => "/apis/apps/v1".to_owned(),
+            _ => {
+                let found = self.get(format!("/apis/{group}")).await?;
+                format!("/apis/{group}/{}", found["preferredVersion"]["version"].as_str().unwrap_or("v1"))
+            }
+        };
+        let workload = self.get(format!("{prefix}/namespaces/{namespace}/{resource}/{name}")).await?;
+        // A template has the same fields as a pod.
+        let pod: Pod = skep_codec::from_value(workload["spec"]["template"].clone()).unwrap_or_default();
+        Ok(PodTemplateSpec { metadata: Some(pod.metadata), spec: pod.spec })
+    }
+
+    /// `null` if the object does not exist.
+    async fn get(&self, path: String) -> kube::Result<Value> {
+        let request = http::Request::get(path).body(Vec::new()).map_err(kube::Error::HttpError)?;
+        match self.client.request(request).await {
+            Err(kube::Error::Api(status)) if status.code == 404 => Ok(Value::Null),
+            result => result,
+        }
+    }
+}
+
+impl Scene {
+    fn allows(self, to: Party<'_>, target: Target<'_>) -> bool {
+        let cluster = Cluster {
+            namespaces: self.namespaces,
+            pods: Vec::new(),
+            policies: self.policies.iter().filter_map(decode).filter(is_enforced).collect(),
+            cluster_policies: self.cluster_policies.iter().filter_map(decode).filter(is_enforced).collect(),
+        };
+        let client = self.client.and_then(|(_, entry)| decode::<Pod>(&entry));
+        allowed(&cluster, Party { address: self.source, pod: client.as_ref() }, to, target)
+    }
+}
+
+fn unknown() -> Status {
+    Status::not_found("no Service with this name and port scales to zero")
+}
+
+/// The pod that would get the connection, and its port. The pod has no other ports, so that the
+/// work is linear in the size of the policies.
+fn backend(service: &Service, template: PodTemplateSpec, request: &WakeRequest) -> Option<(Pod, u16)> {
+    let spec = service.spec.as_ref()?;
+    let own = spec.ports.iter().flatten().find(|port| port.name.as_deref().unwrap_or_default() == request.port_name)?;
+    let mut pod = template.spec.unwrap_or_default();
+    let containers = pod.containers.iter().chain(pod.init_containers.iter().flatten());
+    let is_named =
+        |port: &&ContainerPort| port.name.is_some() && port.protocol.as_deref().unwrap_or("TCP") == request.protocol;
+    let named = containers.flat_map(|one| one.ports.iter().flatten()).filter(is_named);
+    let number = match &own.target_port {
+        _ if request.port != 0 => request.port.try_into().ok()?,
+        Some(IntOrString::Int(number)) => *number,
+        Some(IntOrString::String(name)) => {
+            named.clone().find(|port| port.name.as_ref() == Some(name)).map_or(own.port, |port| port.container_port)
+        }
+        None => own.port,
+    };
+    let ports = Some(named.filter(|port| port.container_port == number).take(8).cloned().collect());
+    pod.containers = vec![Container { ports, ..Container::default() }];
+    let mut metadata =
+        ObjectMeta { namespace: service.metadata.namespace.clone(), ..template.metadata.unwrap_or_default() };
+    metadata.labels.get_or_insert_default().extend(spec.selector.clone().unwrap_or_default());
+    Some((Pod { metadata, spec: Some(pod), status: None }, number.try_into().ok()?))
+}
