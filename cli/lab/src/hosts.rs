@@ -38,8 +38,8 @@ impl Hosts {
     }
 
     /// Nodes with Skep's datapath and pod network.
-    pub(crate) fn skep(endpoints: u16, xdp: Xdp) -> Result<Self> {
-        let cluster = Cluster::beside_others(&Setup { pods: 3, xdp, ..Setup::default() })?;
+    pub(crate) fn skep(endpoints: u16, xdp: Xdp, sizes: skep_bpf::Sizes) -> Result<Self> {
+        let cluster = Cluster::beside_others(&Setup { pods: 3, xdp, sizes, ..Setup::default() })?;
         for (number, pod, far) in [(0, 1, false), (1, 0, true)] {
             let (own, expected) = (cluster.pod(number, pod).addresses, server_addresses(far));
             ensure!(own == expected, "a pod has the addresses {own:?} instead of {expected:?}");

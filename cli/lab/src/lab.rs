@@ -96,7 +96,10 @@ impl<'a> Lab<'a> {
             daemon.check(&self.programs)?;
         }
         let endpoints = self.plan.sizes.iter().map(|size| size.endpoints as u16).max().unwrap_or(1);
-        let site = Site::start(service, endpoints)?;
+        // A daemon sizes its maps for the cluster that it starts in. For later catalogs they grow.
+        let sizes =
+            self.plan.sizes.first().map(|it| skep_bpf::Sizes::for_services(it.services, it.services * it.endpoints));
+        let site = Site::start(service, endpoints, sizes.unwrap_or_default())?;
         if let Service::Daemon(_) = service {
             let feed = self.feed.take().map_or_else(Feed::new, Ok)?;
             self.feed.insert(feed).connect(site.node(), self.sites.len() as u8)?;

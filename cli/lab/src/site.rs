@@ -75,9 +75,9 @@ impl Site {
     ///
     /// # Errors
     /// This machine lacks something. The error says what.
-    pub(crate) fn start(service: Service, endpoints: u16) -> Result<Self> {
+    pub(crate) fn start(service: Service, endpoints: u16, sizes: skep_bpf::Sizes) -> Result<Self> {
         let hosts = match service {
-            Service::Skep(xdp) => Hosts::skep(endpoints, xdp)?,
+            Service::Skep(xdp) => Hosts::skep(endpoints, xdp, sizes)?,
             Service::None | Service::Rules(_) | Service::Daemon(_) => Hosts::plain(endpoints)?,
         };
         if let Service::Rules(engine) = service {

@@ -1,6 +1,6 @@
 //! Divides a table of a node among namespaces.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::ObjectName;
 #[derive(Debug)]
 pub struct Quota {
     namespace_max: u64,
-    sizes: BTreeMap<Arc<ObjectName>, u64>,
+    sizes: HashMap<Arc<ObjectName>, u64>,
     namespaces: BTreeMap<String, Level>,
     /// The objects that their namespaces have admitted.
     total: Level,
@@ -42,7 +42,7 @@ struct Level {
 impl Quota {
     /// An empty table.
     pub fn new(namespace_max: u64, total_max: u64) -> Self {
-        Self { namespace_max, sizes: BTreeMap::new(), namespaces: BTreeMap::new(), total: Level::new(total_max) }
+        Self { namespace_max, sizes: HashMap::new(), namespaces: BTreeMap::new(), total: Level::new(total_max) }
     }
 
     /// Sets the size of an object; 0 removes it. Returns the other objects that may have been

@@ -27,7 +27,7 @@ use skep_abi::{
     ABI_VERSION, BACKENDS, Backend, CONFIG_CUSTOM_ROUTING, CONFIG_DEBUG, CONFIG_DETACHED, CONFIG_DRAINING,
     CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_FOREIGN, CONFIG_INHERITS, CONFIG_JOINING, CONFIG_MASQUERADE,
     CONFIG_METERED, CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, CONNTRACK, Config, CtRow, EP_EGRESS, EP_INGRESS, Ip,
-    MAGLEV, MaglevRow, NAME_SERVICE, Name, NameKey, OVERLAY_VNI, PROTO_UDP, WRITES,
+    MAGLEV, MaglevRow, NAME_SERVICE, NAMES, Name, NameKey, OVERLAY_VNI, PROTO_UDP, WRITES,
 };
 use skep_netmodel::{Change, RemoteSpec, ServiceSpec};
 use skep_tables::{Difference, Full, Limits, Plan, Tables};
@@ -441,8 +441,11 @@ impl Datapath {
     pub(crate) fn grow(&self, state: &mut State, full: Full) -> Result<(), Error> {
         let start = Instant::now();
         let entries = grow::replace(&self.pins, &self.inspect(), full.clone())?;
+        let (capacity, needed) = (self.inspect().maps.names.info()?.max_entries, state.tables.last_id());
+        let names =
+            (needed >= capacity && full.map != NAMES.name).then_some(Full { map: NAMES.name, capacity, needed });
         // Loading takes most of the time. If one of these fails, the next attempt reports it.
-        for other in state.tables.take_also_full() {
+        for other in state.tables.take_also_full().into_iter().chain(names) {
             if let Ok(to) = grow::replace(&self.pins, &self.inspect(), other.clone()) {
                 tracing::info!(map = other.map, from = other.capacity, to, "resized full map");
             }
@@ -540,8 +543,10 @@ fn write(state: &mut State, inspector: &Inspector, plan: &Plan) -> Result<(), Er
     let key = |id| NameKey { kind: NAME_SERVICE, id };
     // The map is a set, so values have no meaning.
     let sources: Vec<_> = plan.sources.iter().map(|&source| (source, 0)).collect();
-    let names: Vec<_> = plan.names.iter().map(|(id, name)| (key(*id), Name::new(name))).collect();
-    maps.names.put_all(&names)?;
+    // In batches, because each name is padded to 256 bytes.
+    for names in plan.names.chunks(1_024) {
+        maps.names.put_all(&Vec::from_iter(names.iter().map(|(id, name)| (key(*id), Name::new(name)))))?;
+    }
     // The id may have belonged to another service, whose stats must not carry over.
     for (id, _) in &plan.names {
         maps.stats.delete(id)?;

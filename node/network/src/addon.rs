@@ -138,7 +138,7 @@ impl Addon {
         };
         let pods = PODS_CGROUPS.iter().map(|name| root.join(name)).find(|dir| dir.is_dir());
         save_sysctls(&self.node.options.state_dir).context("save the sysctls")?;
-        self.node.open(&root, pods.as_ref().unwrap_or(&root)).await?.set_lookups(lookups);
+        self.node.open(&self.client, &root, pods.as_ref().unwrap_or(&root)).await?.set_lookups(lookups);
         cni(&self.node.options.state_dir)
             .install_plugins(Path::new("/proc/self/exe"))
             .context("install the CNI plugin")?;

@@ -31,6 +31,7 @@
 mod addon;
 mod announce;
 mod bgp;
+mod census;
 mod conntrack;
 mod directory;
 mod dns;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use skep_bpf::Datapath;
+use skep_bpf::{Datapath, Sizes};
 use skep_cni::{Network, OVERLAY, WireGuard};
 use skep_netmodel::{Encryption, Failsafe, dns_server_pod};
 use skep_observe::{InspectService, Timing};
@@ -20,7 +20,7 @@ use crate::services::ServiceTables;
 use crate::socket::{Socket, socket_path};
 use crate::stale::PodNamespaces;
 use crate::traffic::Accounting;
-use crate::{Options, dns, metrics, routing};
+use crate::{Options, census, dns, metrics, routing};
 
 const DATAPATH_TIMEOUT: Duration = Duration::from_secs(5);
 const DATAPATH_INTERVAL: Duration = Duration::from_millis(10);
@@ -73,9 +73,10 @@ impl NodeNetwork {
     ///
     /// # Errors
     /// A part does not start. [`NodeNetwork::tear_down`] then removes those that did.
-    pub async fn open(&mut self, cgroup: &Path, pods_cgroup: &Path) -> Result<InspectService> {
+    pub async fn open(&mut self, client: &kube::Client, cgroup: &Path, pods_cgroup: &Path) -> Result<InspectService> {
         self.wireguard = routing::ensure_tunnel_devices(&self.options).await?.map(Arc::new);
-        let datapath = Arc::new(self.open_datapath(cgroup, pods_cgroup)?);
+        let sizes = census::map_sizes(client, &self.options.pin_dir()).await;
+        let datapath = Arc::new(self.open_datapath(cgroup, pods_cgroup, sizes)?);
         self.datapath = Some(Arc::clone(&datapath));
         let uplinks =
             Links::open(&datapath, &self.options.links, &self.options.node_ips, &self.options.pod_cidrs).await?;
@@ -124,7 +125,7 @@ impl NodeNetwork {
         Ok(inspect)
     }
 
-    fn open_datapath(&self, cgroup: &Path, pods_cgroup: &Path) -> Result<Datapath> {
+    fn open_datapath(&self, cgroup: &Path, pods_cgroup: &Path, sizes: Sizes) -> Result<Datapath> {
         let mut options = skep_bpf::Options::new(self.options.pin_dir(), cgroup);
         pods_cgroup.clone_into(&mut options.pods_cgroup);
         options.overlay = self.options.has_tunnel().then(|| OVERLAY.to_owned());
@@ -135,6 +136,7 @@ impl NodeNetwork {
         options.xdp = self.options.xdp;
         options.traffic_accounting = self.options.traffic_accounting;
         options.timeouts = self.options.conntrack_timeouts;
+        options.sizes = sizes;
         options.sizes.connections = self.options.conntrack_max.unwrap_or(options.sizes.connections);
         options.sizes.by_name = self.options.map_sizes;
         options.nat_ports = self.options.snat_ports.clone().unwrap_or(options.nat_ports);

@@ -114,7 +114,7 @@ impl ProxyOptions {
         skep_bpf::pin_dir(&self.name)
     }
 
-    fn open(&self) -> Result<Datapath> {
+    fn open(&self, sizes: skep_bpf::Sizes) -> Result<Datapath> {
         let cgroup = match &self.cgroup {
             Some(dir) => dir.clone(),
             None => skep_cri::Cgroups::detect()?.unified().dir("/"),
@@ -126,6 +126,7 @@ impl ProxyOptions {
         options.xdp = self.xdp;
         options.traffic_accounting = self.traffic_accounting;
         options.timeouts = self.conntrack_timeouts;
+        options.sizes = sizes;
         options.sizes.connections = self.conntrack_max.unwrap_or(options.sizes.connections);
         options.sizes.by_name = self.map_sizes;
         options.nat_ports = self.snat_ports.clone().unwrap_or(options.nat_ports);
@@ -153,7 +154,7 @@ pub fn validate_node_name(name: &str) -> Result<()> {
 /// # Errors
 /// A part does not start.
 pub async fn run_service_proxy(options: ProxyOptions, client: Client, stop: CancellationToken) -> Result<()> {
-    let datapath = Arc::new(options.open()?);
+    let datapath = Arc::new(options.open(crate::census::map_sizes(&client, &options.pin_dir()).await)?);
     let served = serve(&options, &client, &datapath, &stop.child_token()).await;
     if !options.teardown {
         return served;

@@ -105,7 +105,7 @@ pub async fn run(
     };
     let started = tokio::select! {
         () = stop.cancelled() => Ok(false),
-        started = node.start() => started.map(|()| true),
+        started = node.start(&client) => started.map(|()| true),
     };
     let served = match started {
         Ok(true) => tokio::select! {

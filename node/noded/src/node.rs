@@ -51,13 +51,13 @@ impl Node {
     ///
     /// # Errors
     /// A component fails to start.
-    pub(crate) async fn start(&mut self) -> Result<()> {
+    pub(crate) async fn start(&mut self, client: &kube::Client) -> Result<()> {
         let began = Instant::now();
         self.enter_cgroup()?;
         let cgroup = if self.options.serve_host { String::new() } else { self.options.cgroup() };
         let cgroup = self.cgroups.unified().dir(&cgroup);
         let pods_cgroup = self.cgroups.unified().dir(&self.options.cgroup());
-        self.inspect = Some(self.network.open(&cgroup, &pods_cgroup).await?);
+        self.inspect = Some(self.network.open(client, &cgroup, &pods_cgroup).await?);
         if self.options.host_paths {
             host_paths::claim(&self.options, Path::new("/"))?;
         } else {

@@ -1,6 +1,6 @@
 //! Wildcard entries for service IPs. An IP has one as long as a service has a port there.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{HashMap, HashSet};
 
 use skep_abi::{SVC_ADDRESS, SVC_EXTERNAL, SVC_NODE_PORT, Svc, SvcKey};
 
@@ -9,10 +9,10 @@ use crate::Plan;
 /// Number of services by address, and the addresses that have an entry in the kernel.
 #[derive(Debug, Default)]
 pub(crate) struct Addresses {
-    frontends: BTreeMap<SvcKey, u32>,
-    held: BTreeSet<SvcKey>,
+    frontends: HashMap<SvcKey, u32>,
+    held: HashSet<SvcKey>,
     /// Addresses that changed since the last plan.
-    touched: BTreeSet<SvcKey>,
+    touched: Vec<SvcKey>,
 }
 
 impl Addresses {
@@ -24,12 +24,12 @@ impl Addresses {
     /// A service port was added at an address.
     pub(crate) fn add_frontend(&mut self, key: SvcKey) {
         *self.frontends.entry(key).or_default() += 1;
-        self.touched.insert(key);
+        self.touched.push(key);
     }
 
     /// A service port was removed from an address.
     pub(crate) fn remove_frontend(&mut self, key: SvcKey) {
-        self.touched.insert(key);
+        self.touched.push(key);
         if let Some(count) = self.frontends.get_mut(&key) {
             *count -= 1;
             if *count == 0 {
@@ -53,6 +53,7 @@ impl Addresses {
 
     /// Plans the changes since the last call.
     pub(crate) fn plan_changes(&mut self, plan: &mut Plan) {
+        self.touched.sort_unstable();
         for key in std::mem::take(&mut self.touched) {
             if self.frontends.contains_key(&key) {
                 if self.held.insert(key) {

@@ -74,9 +74,13 @@ impl Tables {
             by_id.entry(frontend.service).or_default().insert(*key, *frontend);
         }
         let mut reserved: BTreeSet<Range> = BTreeSet::new();
+        let mut sources: BTreeMap<u32, BTreeSet<SourcePrefix>> = BTreeMap::new();
+        for source in &dump.sources {
+            sources.entry(source.key.service).or_default().insert(*source);
+        }
         for (&id, frontends) in &by_id {
             let mut held = tables.adopt(id, frontends, dump, &mut reserved);
-            held.sources = dump.sources.iter().filter(|source| source.key.service == id).copied().collect();
+            held.sources = sources.remove(&id).unwrap_or_default();
             let name = names.remove(&id).unwrap_or_else(|| unnamed(id));
             tables.services.insert(name, held);
         }
@@ -84,8 +88,7 @@ impl Tables {
         let free = (1..=last).filter(|id| !by_id.contains_key(id)).collect();
         tables.ids = Ids { free, next: last };
         tables.sources = dump.sources.len();
-        tables.orphan_sources =
-            dump.sources.iter().filter(|source| !by_id.contains_key(&source.key.service)).copied().collect();
+        tables.orphan_sources = sources.into_values().flatten().collect();
         tables
     }
 

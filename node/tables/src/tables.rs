@@ -147,6 +147,11 @@ impl Tables {
         std::mem::take(&mut self.also_full)
     }
 
+    /// The highest service id so far, also of a plan that failed.
+    pub fn last_id(&self) -> u32 {
+        self.ids.next
+    }
+
     /// Number of retired rows.
     pub fn retired_rows(&self) -> u32 {
         self.ranges.retired_rows() + self.maglevs.retired_rows()

@@ -32,6 +32,8 @@ pub const LINK: &str = "uplink";
 pub struct Setup {
     /// Number of nodes.
     pub nodes: u8,
+    /// The first sizes of the maps.
+    pub sizes: skep_bpf::Sizes,
     /// Number of pods on each node.
     pub pods: u8,
     /// How packets get to other nodes.
@@ -159,6 +161,7 @@ impl Default for Setup {
     fn default() -> Self {
         Self {
             nodes: 2,
+            sizes: skep_bpf::Sizes::default(),
             pods: 1,
             routing: RoutingMode::Native,
             is_encrypted: false,
@@ -285,6 +288,7 @@ impl Member {
         let mut options = Options::new(&pins.0, cgroup.path());
         options.masquerade = true;
         options.xdp = setup.xdp;
+        options.sizes = setup.sizes;
         options.addresses = addresses.to_vec();
         if let Some(ports) = &setup.ports {
             options.nat_ports = ports.clone();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use skep_abi::{
     AFFINITY, BACKENDS, CONNTRACK, CT_BYTES, CT_INDEX, CT_TICK_BITS, CtState, CtTimeouts, DOMAINS, IPCACHE, MAGLEV,
-    MAPS, MapKind, MapSpec, SVC, UDP_ORIGIN,
+    MAPS, MapKind, MapSpec, NAMES, SVC, UDP_ORIGIN,
 };
 
 use crate::Xdp;
@@ -200,7 +200,20 @@ impl Default for Sizes {
     }
 }
 
+/// The service ports that a new datapath has room for at most, and eight times as many backends.
+/// For more, its maps grow when they are full.
+#[doc(alias = "limit")]
+const EXPECTED_PORTS_MAX: usize = 1 << 19;
+
 impl Sizes {
+    /// The default sizes, or larger ones with room for 1.5 times these service ports and backends.
+    pub fn for_services(ports: usize, backends: usize) -> Self {
+        // A port usually has a frontend, and a wildcard entry for its address.
+        let services = SVC.entries.max(ports.min(EXPECTED_PORTS_MAX) as u32 * 3);
+        let backends = BACKENDS.entries.max(backends.min(8 * EXPECTED_PORTS_MAX) as u32 * 3 / 2);
+        Self { services, backends, ..Self::default() }
+    }
+
     /// Size for a new map.
     pub(crate) fn of(&self, spec: &MapSpec) -> u32 {
         if let Some((_, size)) = MAPS.iter().zip(self.by_name.0).find(|(map, size)| *map == spec && *size > 0) {
@@ -208,6 +221,7 @@ impl Sizes {
         }
         match spec.name {
             name if name == SVC.name => self.services,
+            name if name == NAMES.name => spec.entries.max(self.services / 2),
             name if name == BACKENDS.name => self.backends,
             name if name == CONNTRACK.name || name == CT_BYTES.name => self.connections,
             name if name == CT_INDEX.name => self.connections.saturating_mul(2),
@@ -233,6 +247,14 @@ fn connections_for(memory_bytes: u64) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn maps_start_larger_only_for_many_services() {
+        assert_eq!(Sizes::for_services(5_000, 20_000), Sizes::default());
+        let sizes = |ports, backends| [SVC, NAMES, BACKENDS].map(|spec| Sizes::for_services(ports, backends).of(&spec));
+        assert_eq!(sizes(100_000, 400_000), [300_000, 150_000, 600_000]);
+        assert_eq!(sizes(usize::MAX, usize::MAX), [3 << 19, 3 << 18, 3 << 21]);
+    }
 
     #[test]
     fn sizes_by_name_are_checked_and_take_precedence() {
