@@ -111,7 +111,9 @@ pub(super) fn count(number: Option<impl ToString>) -> String {
 
 /// The state of a backend, with the reason of an ejection.
 fn state(backend: &v1::Backend) -> String {
-    if backend.reason.is_empty() { backend.state.clone() } else { format!("{} ({})", backend.state, backend.reason) }
+    let reason = if backend.reason.is_empty() { String::new() } else { format!(" ({})", backend.reason) };
+    let tier = if backend.tier.is_empty() { String::new() } else { format!(", tier {}", backend.tier) };
+    format!("{}{reason}{tier}", backend.state)
 }
 
 pub(super) fn services(rows: &[v1::Service]) -> Text {
@@ -160,7 +162,7 @@ pub(super) fn service_details(rows: &[v1::Service]) -> Text {
         let local = |text: String| if one.id == 0 { String::new() } else { text };
         let _ = writeln!(
             out,
-            "{}  {}/{}  {}, {}{}, {} active{}, {} terminating{}{}{}{}{}",
+            "{}  {}/{}  {}, {}{}, {} active{}{}, {} terminating{}{}{}{}{}",
             or_dash(&one.name),
             frontend(one),
             one.protocol,
@@ -168,6 +170,7 @@ pub(super) fn service_details(rows: &[v1::Service]) -> Text {
             one.scope,
             local(format!(", id {}", one.id)),
             one.active,
+            if one.standby == 0 { String::new() } else { format!(", {} standby", one.standby) },
             if one.ejected == 0 { String::new() } else { format!(", {} ejected", one.ejected) },
             one.terminating,
             local(format!(", rows from {}", one.base)),

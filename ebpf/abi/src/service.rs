@@ -54,6 +54,12 @@ pub const BACKEND_REFUSED: u8 = 1 << 1;
 pub const BACKEND_UNANSWERED: u8 = 1 << 2;
 /// Flag of [`Backend::flags`]: the backend is ejected, because its node does not answer.
 pub const BACKEND_UNREACHABLE: u8 = 1 << 3;
+/// Flag of [`Backend::flags`]: the backend is healthy, but the node does not need its tier.
+pub const BACKEND_STANDBY: u8 = 1 << 4;
+/// The bits of [`Backend::flags`] that are zero for an active backend.
+pub const BACKEND_STATE: u8 = (1 << BACKEND_TIER_SHIFT) - 1;
+/// The bits of [`Backend::flags`] from this one on are the backend's tier, from 1; 0 is none.
+pub const BACKEND_TIER_SHIFT: u8 = 5;
 
 /// Key of `SVC`. A node port has the address [`Ip::ANY_V4`] or [`Ip::NONE`].
 #[repr(C)]
@@ -97,8 +103,8 @@ pub struct Svc {
     pub base: u32,
     /// Number of active backends, which come first in the range.
     pub active: u32,
-    /// Number of ejected and terminating backends. They get new flows only while none is active
-    /// (KEP-1669).
+    /// Number of standby, ejected and terminating backends. They get new flows only while none is
+    /// active (KEP-1669).
     pub terminating: u32,
     /// Session affinity timeout in seconds; 0 is none.
     pub affinity_timeout_s: u32,

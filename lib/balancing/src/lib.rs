@@ -7,10 +7,14 @@
 
 pub mod sleep;
 
+mod tiers;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::Serialize;
+
+pub use self::tiers::{BACKUP, PREFER, Prefer, parse_backup, tier_conflicts};
 
 /// Annotation of a Service: the name of an [`Algorithm`].
 pub const ALGORITHM: &str = "service.skep.io/lb-algorithm";
@@ -81,6 +85,10 @@ pub struct Options {
     pub reset: bool,
     /// Whether backends that do not accept connections stay in use.
     pub keeps_outliers: bool,
+    /// The first tier, if near backends are preferred.
+    pub prefer: Option<Prefer>,
+    /// Whether the Service names a backup.
+    pub has_backup: bool,
     /// The duration over which a new backend's weight rises, in seconds; 0 is none.
     pub slow_start_s: u32,
 }
@@ -103,6 +111,11 @@ impl Invalid {
 }
 
 impl Options {
+    /// Whether the backends are ordered in tiers.
+    pub const fn has_tiers(&self) -> bool {
+        self.prefer.is_some() || self.has_backup
+    }
+
     /// Parses a Service's annotations. Invalid ones keep their defaults.
     pub fn parse(annotations: &BTreeMap<String, String>) -> (Self, Vec<Invalid>) {
         let mut invalid = Vec::new();
@@ -127,9 +140,12 @@ impl Options {
             }
             algorithm = Algorithm::Maglev;
         }
+        let prefer = annotations.get(PREFER).map(|value| tiers::parse_prefer(value, algorithm));
+        let prefer = prefer.and_then(|parsed| parsed.map_err(|error| invalid.push(error)).ok());
+        let has_backup = parse_backup(annotations).map_err(|error| invalid.push(error)).is_ok_and(|it| it.is_some());
         let slow_start = annotations.get(SLOW_START).map_or(Ok(0), |value| parse_slow_start(value, algorithm));
         let slow_start_s = slow_start.map_err(|error| invalid.push(error)).unwrap_or(0);
-        (Self { algorithm, dsr, reset, keeps_outliers, slow_start_s }, invalid)
+        (Self { algorithm, dsr, reset, keeps_outliers, prefer, has_backup, slow_start_s }, invalid)
     }
 }
 

@@ -42,7 +42,8 @@ impl Adjustments {
         if self.is_empty() && spec.options.slow_start_s == 0 {
             return;
         }
-        let [before, after] = [former, spec].map(|spec| spec.active().map(Backend::end).collect::<BTreeSet<_>>());
+        let [before, after] =
+            [former, spec].map(|spec| spec.healthy().iter().map(Backend::end).collect::<BTreeSet<_>>());
         self.failed.retain(|(backend, _)| after.contains(backend) && !spec.options.keeps_outliers);
         self.starting.retain(|backend, _| after.contains(backend));
         self.starting.extend(after.difference(&before).map(|backend| (*backend, now)));
@@ -63,8 +64,8 @@ impl Adjustments {
         }
     }
 
-    /// The spec for the kernel. At most half of the active backends are ejected: those that failed
-    /// first. Slow starts that have ended are forgotten.
+    /// The spec for the kernel. Without a backup, at most half of the backends are ejected: those
+    /// that failed first. Slow starts that have ended are forgotten.
     pub fn apply(&mut self, spec: &ServiceSpec, now: Duration) -> ServiceSpec {
         let step = Duration::from_millis(u64::from(spec.options.slow_start_s) * 1_000 / u64::from(SLOW_START_STEPS));
         let steps = |since: &Duration| {
@@ -73,13 +74,20 @@ impl Adjustments {
         };
         self.starting.retain(|_, since| steps(since).is_some());
         self.due = self.starting.values().filter_map(|since| since.checked_add(step.checked_mul(steps(since)?)?)).min();
+        let weight = |backend: &Backend| {
+            let steps = self.starting.get(&backend.end()).and_then(steps).unwrap_or(SLOW_START_STEPS);
+            (u32::from(backend.weight) * steps).div_ceil(SLOW_START_STEPS) as u16
+        };
+        if let Some(tiers) = &spec.tiers {
+            return ServiceSpec { backends: tiers.backends(&self.failed, weight), ..spec.clone() };
+        }
         let ejected: BTreeMap<_, _> = self.failed.iter().copied().take(spec.active().count() / 2).collect();
         let mut spec = spec.clone();
         for backend in spec.backends.iter_mut().filter(|backend| backend.state == BackendState::Active) {
             if let Some(reason) = ejected.get(&backend.end()) {
                 backend.state = BackendState::Ejected(*reason);
-            } else if let Some(steps) = self.starting.get(&backend.end()).and_then(steps) {
-                backend.weight = (u32::from(backend.weight) * steps).div_ceil(SLOW_START_STEPS) as u16;
+            } else {
+                backend.weight = weight(backend);
             }
         }
         spec.backends.sort_unstable();
@@ -104,6 +112,7 @@ mod tests {
             backends: hosts.iter().map(|host| Backend::active(end(*host).ip(), 80)).collect(),
             affinity_timeout_s: 0,
             remote_only: false,
+            tiers: None,
             sources: Vec::new(),
             options: Options { slow_start_s, ..Options::default() },
         }

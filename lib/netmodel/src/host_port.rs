@@ -102,6 +102,7 @@ pub(crate) fn specs_of(
                 backends,
                 affinity_timeout_s: 0,
                 remote_only: false,
+                tiers: None,
                 sources: Vec::new(),
                 options: crate::Options::default(),
             };

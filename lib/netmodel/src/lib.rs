@@ -4,6 +4,7 @@
 //! desired state has changed ([`Outcome`]). It computes only the affected Service. The result does
 //! not depend on the order of the objects. Host ports of pods ([`HostPorts`]) are treated like
 //! Services. [`Adjustments`] add a node's ejections and slow starts to the result.
+//! [`Tiers`] also depend on the [`Census`] of nodes, and on the slices of [`Backups`].
 //!
 //! [`PolicyModel`] takes Pods, Namespaces and all kinds of policies, and returns identities,
 //! address blocks and rows of rules. [`mod@reference`] evaluates the same objects directly, and
@@ -19,6 +20,8 @@
 #![forbid(unsafe_code)]
 
 mod adjust;
+mod backups;
+mod census;
 mod claims;
 mod encryption;
 mod host_port;
@@ -39,12 +42,15 @@ mod service;
 mod slice;
 mod spec;
 mod suggest;
+mod tiers;
 mod traffic;
 mod translation;
 mod turns;
 mod workload;
 
 pub use adjust::Adjustments;
+pub use backups::Backups;
+pub use census::{Census, NodeId};
 pub use encryption::{
     Encryption, Keys, PublicKey, WIREGUARD_DEVICES, WIREGUARD_KEYS, WIREGUARD_POD_RANGES, WIREGUARD_ROTATE,
     WireGuardPeer, WireGuardSpec, plan_wireguard, wireguard_ports,
@@ -69,6 +75,7 @@ pub use routing::{Hop, RemoteKind, RemoteSpec, RouteSpec, RoutingMode, RoutingSp
 pub use skep_balancing::{Algorithm, Options, WEIGHT_DEFAULT, WEIGHTS, sleep};
 pub use spec::{Backend, BackendState, Ejection, Frontend, FrontendAddress, HealthCheck, Protocol, Scope, ServiceSpec};
 pub use suggest::suggest_policies;
+pub use tiers::{BackendTier, Tiers};
 pub use traffic::NodeIdentity;
 pub use translation::ServiceTranslation;
 pub use turns::turns;

@@ -1,5 +1,7 @@
 //! The desired service tables of one node, updated by single changes.
 
+mod tiers;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::net::IpAddr;
@@ -9,6 +11,7 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use self::tiers::{Surroundings, Tiering};
 use crate::claims::{Claims, HOST_PORT_CREATED_S};
 use crate::host_port::{self, HostPorts};
 use crate::service::{Decoded, Port, decode_service, is_own};
@@ -32,6 +35,8 @@ const SERVICE_ENTRIES_MAX: u64 = 300_000;
 const NODE_SERVICE_ENTRIES_MAX: u64 = 1 << 24;
 /// How many backends take about as much memory as one frontend.
 const FRONTEND_ENTRIES: usize = 16;
+/// The same for a backend of a Service with tiers.
+const TIERED_BACKEND_ENTRIES: usize = 2;
 /// Slots of a Maglev table in one entry.
 const MAGLEV_SLOTS: usize = 4;
 
@@ -54,6 +59,7 @@ pub struct Model {
     /// Services beyond [`SERVICE_ENTRIES_MAX`], which take nothing of the quota.
     oversized: BTreeSet<ObjectName>,
     claims: Claims,
+    tiering: Tiering,
     /// Services whose specs are out of date.
     deferred: BTreeSet<ObjectName>,
     /// The cluster IPs and node ports in the specs of deferred Services.
@@ -102,6 +108,7 @@ impl Model {
             host_ports: BTreeMap::new(),
             quota: Quota::new(NAMESPACE_SERVICE_ENTRIES_MAX, NODE_SERVICE_ENTRIES_MAX),
             claims: Claims::default(),
+            tiering: Tiering::default(),
             deferred: BTreeSet::new(),
             oversized: BTreeSet::new(),
             outdated: HashMap::new(),
@@ -130,7 +137,8 @@ impl Model {
             false => decode_service(service, &name, &mut problems),
         };
         self.services.insert(name.clone(), decoded);
-        let mut outcome = self.refresh(&name);
+        let mut outcome = self.link_tiers(&name, Some(service));
+        outcome.extend(self.refresh(&name));
         outcome.problems.extend(problems);
         outcome
     }
@@ -139,7 +147,9 @@ impl Model {
     pub fn remove_service(&mut self, namespace: &str, name: &str) -> Outcome {
         let name = ObjectName::new(namespace, name);
         self.services.remove(&name);
-        self.refresh(&name)
+        let mut outcome = self.link_tiers(&name, None);
+        outcome.extend(self.refresh(&name));
+        outcome
     }
 
     /// Adds or updates an EndpointSlice.
@@ -167,6 +177,7 @@ impl Model {
             touched.insert(service);
         }
         touched.iter().for_each(|service| outcome.extend(self.refresh(service)));
+        touched.iter().for_each(|service| outcome.extend(self.refresh_backed(service)));
         outcome
     }
 
@@ -175,6 +186,7 @@ impl Model {
         let mut outcome = Outcome::default();
         if let Some(service) = self.unlink_slice(&ObjectName::new(namespace, name), &mut outcome.local) {
             outcome.extend(self.refresh(&service));
+            outcome.extend(self.refresh_backed(&service));
         }
         outcome
     }
@@ -337,6 +349,7 @@ impl Model {
     /// Counts a Service's entries. Returns the others that its change admits or displaces.
     fn admit(&mut self, service: &ObjectName, outcome: &mut Outcome) -> Vec<ObjectName> {
         let slices = self.slices.get(service).map(Vec::as_slice).unwrap_or_default();
+        let slices = slices.iter().chain(self.surroundings(service).backup);
         let size = self.services.get(service).map_or(0, |decoded| entries(decoded, slices));
         outcome.entries += size.max(self.quota.size(service));
         let fits = size <= SERVICE_ENTRIES_MAX;
@@ -395,11 +408,14 @@ impl Model {
         let none = Decoded::default();
         let decoded = self.services.get(service).filter(|_| problem.is_none()).unwrap_or(&none);
         let slices = self.slices.get(service).map(Vec::as_slice).unwrap_or_default();
+        let around = self.surroundings(service);
+        outcome.problems.extend(self.backup_problem(service));
         let check = decoded.health_port.map(|port| {
-            let local: BTreeSet<IpAddr> = decoded.ports.iter().flat_map(|port| local_backends(port, slices)).collect();
+            let local: BTreeSet<IpAddr> =
+                decoded.ports.iter().flat_map(|port| around.local_backends(port, slices)).collect();
             HealthCheck { port, local: local.len() }
         });
-        let specs = decoded.ports.iter().flat_map(|port| specs_of(decoded, port, slices));
+        let specs = decoded.ports.iter().flat_map(|port| specs_of(decoded, port, slices, around));
         let next: BTreeMap<PortName, ServiceSpec> = specs.map(|spec| (spec.name.clone(), spec)).collect();
         let held = match check {
             Some(check) => self.health.insert(service.clone(), check),
@@ -476,15 +492,18 @@ fn specs_by<'a>(
 }
 
 /// The entries of a Service. Counting stops soon after its limit.
-fn entries(service: &Decoded, slices: &[(String, Slice)]) -> u64 {
-    let (mut total, has_weights) = (0, slices.iter().any(|(_, slice)| slice.has_weights()));
+fn entries<'a>(service: &Decoded, slices: impl Iterator<Item = &'a (String, Slice)> + Clone) -> u64 {
+    let (mut total, has_weights) = (0, slices.clone().any(|(_, slice)| slice.has_weights()));
     for port in &service.ports {
         // A slice without backends costs time for each port too.
-        let backends = slices.iter().map(|(_, slice)| slice.backends_len(port)).sum::<usize>().max(slices.len());
+        let backends = slices.clone().map(|(_, slice)| slice.backends_len(port)).sum::<usize>();
+        let backends = backends.max(slices.clone().count());
         let has_table = has_weights || port.options.algorithm.is_hashed() || port.options.slow_start_s > 0;
+        let has_table = has_table || port.options.prefer.is_some();
         let slots =
             if has_table { table_size(port.options.algorithm, backends.min(u16::MAX.into())) as usize } else { 0 };
         let frontends = service.frontends(port).count() + service.sources(port).count();
+        let backends = backends * if port.options.has_tiers() { TIERED_BACKEND_ENTRIES } else { 1 };
         let specs = if is_split(service, port) { 2 } else { 1 };
         // The second table is only for this node's backends, and usually small.
         total += (specs * (frontends * FRONTEND_ENTRIES + backends) + slots.div_ceil(MAGLEV_SLOTS)) as u64;
@@ -518,23 +537,26 @@ fn backends_of(port: &Port, slices: &[(String, Slice)]) -> Vec<(Backend, Localit
 
 /// One spec for each traffic policy in use. The internal policy applies to the cluster IP, and the
 /// external one to the other frontends. There, clients inside the cluster reach any backend.
-fn specs_of(service: &Decoded, port: &Port, slices: &[(String, Slice)]) -> Vec<ServiceSpec> {
+fn specs_of(service: &Decoded, port: &Port, slices: &[(String, Slice)], around: Surroundings<'_>) -> Vec<ServiceSpec> {
     let best = backends_of(port, slices);
     let spec = |external: bool, policy: Policy, mut frontends: Vec<Frontend>| {
         frontends.shrink_to_fit();
         let mut backends = select(policy, best.iter().copied());
         backends.sort_unstable();
         backends.shrink_to_fit();
-        ServiceSpec {
+        let mut spec = ServiceSpec {
             name: PortName { external, ..port.name.clone() },
             protocol: port.protocol,
             frontends,
             remote_only: backends.is_empty() && !best.is_empty(),
+            tiers: None,
             backends,
             affinity_timeout_s: port.affinity_timeout_s,
             sources: service.sources(port).collect(),
             options: port.options,
-        }
+        };
+        around.add_tiers(&mut spec, port, policy, &best);
+        spec
     };
     if !is_split(service, port) {
         return vec![spec(false, port.internal, service.frontends(port).collect())];

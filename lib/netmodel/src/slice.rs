@@ -61,7 +61,7 @@ impl Slice {
             let own = self.endpoints.iter().filter(|(_, address, _)| address.is_ipv6() == port.name.v6);
             own.map(move |&(state, address, place)| {
                 let weight = self.weights.get(&address).copied().unwrap_or(WEIGHT_DEFAULT);
-                (Backend { state, address, port: number, weight }, place)
+                (Backend { state, address, port: number, weight, tier: None }, place)
             })
         })
     }

@@ -2,10 +2,12 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use serde::Serialize;
 
+use crate::tiers::{BackendTier, Tiers};
 use crate::turns::cycle;
 use crate::{Algorithm, Options, PortName, WEIGHT_DEFAULT, maglev_size};
 
@@ -29,6 +31,9 @@ pub struct ServiceSpec {
     /// Whether all backends are on other nodes and the traffic policy is `Local`. Packets are then
     /// dropped instead of rejected, so that a load balancer tries another node.
     pub remote_only: bool,
+    /// The input of `backends`, if the Service prefers near backends or names a backup.
+    #[serde(skip)]
+    pub tiers: Option<Arc<Tiers>>,
     /// Client prefixes that may use the load balancer's addresses, sorted; empty if there is no
     /// limit.
     pub sources: Vec<IpNet>,
@@ -87,13 +92,20 @@ impl ServiceSpec {
         self.backends.iter().take_while(|backend| backend.state == BackendState::Active)
     }
 
+    /// The backends that are active or stand by.
+    pub fn healthy(&self) -> &[Backend] {
+        self.backends.split_at(self.backends.partition_point(|backend| backend.state <= BackendState::Standby)).0
+    }
+
     /// The slots of the table that each frontend uses; 0 for those that use none. The table is a
     /// Maglev table if the algorithm is hashed, and otherwise a cycle of [`crate::turns`].
     pub fn slots(&self) -> impl Iterator<Item = u32> {
         let (algorithm, weights) = (self.options.algorithm, self.active().map(|backend| backend.weight));
         let (count, cycle) = (weights.clone().count(), cycle(weights));
-        // An ejection must not change the size.
-        let listed = self.backends.iter().filter(|backend| backend.state != BackendState::Terminating).count();
+        // Neither an ejection nor an unused backup may change the size.
+        let is_backup = self.backends.first().is_some_and(Backend::is_backup);
+        let listed = self.backends.iter().filter(|backend| backend.is_backup() == is_backup);
+        let listed = listed.filter(|backend| backend.state != BackendState::Terminating).count();
         let size = match table_size(algorithm, listed) {
             _ if count < 2 => 0,
             size if algorithm.is_hashed() => size,
@@ -153,12 +165,19 @@ pub struct Backend {
     pub port: u16,
     /// Its weight relative to the other backends, at least 1.
     pub weight: u16,
+    /// Its tier, if the Service has tiers.
+    pub tier: Option<BackendTier>,
 }
 
 impl Backend {
     /// An active backend with the default weight.
     pub const fn active(address: IpAddr, port: u16) -> Self {
-        Self { state: BackendState::Active, address, port, weight: WEIGHT_DEFAULT }
+        Self { state: BackendState::Active, address, port, weight: WEIGHT_DEFAULT, tier: None }
+    }
+
+    /// Whether it belongs to the backup Service.
+    pub const fn is_backup(&self) -> bool {
+        matches!(self.tier, Some(BackendTier::Backup))
     }
 
     /// Its address and port.
@@ -173,6 +192,8 @@ impl Backend {
 pub enum BackendState {
     /// The backend accepts new connections.
     Active,
+    /// Ready, but this node does not need its tier. Its connections stay.
+    Standby,
     /// Ready, but this node cannot connect to it. Its connections stay.
     Ejected(Ejection),
     /// Terminating but still serving: used only if no backend is active (KEP-1669).
@@ -227,8 +248,10 @@ impl fmt::Display for Backend {
         if self.weight != WEIGHT_DEFAULT {
             write!(f, " weight {}", self.weight)?;
         }
+        self.tier.map_or(Ok(()), |tier| write!(f, " tier {}", tier.name()))?;
         match self.state {
             BackendState::Active => Ok(()),
+            BackendState::Standby => f.write_str(" standby"),
             BackendState::Ejected(reason) => write!(f, " ejected ({})", reason.name()),
             BackendState::Terminating => f.write_str(" terminating"),
         }

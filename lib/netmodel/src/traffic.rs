@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::discovery::v1::Endpoint;
 
+use crate::NodeId;
 use crate::spec::{Backend, BackendState};
 
 /// The node that the tables are for. Its name never changes.
@@ -40,6 +41,8 @@ impl Policy {
 pub(crate) struct Locality {
     /// Whether it is on this node.
     local: bool,
+    /// Its node.
+    pub(crate) id: NodeId,
     /// Whether its hints name this zone; `None` without hints for zones.
     pub(crate) zone: Option<bool>,
     /// Whether its hints name this node; `None` without hints for nodes.
@@ -57,6 +60,7 @@ impl Locality {
         let nodes = hints.and_then(|hints| hints.for_nodes.as_deref()).filter(|nodes| !nodes.is_empty());
         Self {
             local: endpoint.node_name.as_deref() == Some(&node.name),
+            id: endpoint.node_name.as_deref().map_or(NodeId::NONE, NodeId::of),
             zone: None,
             node: nodes.map(|nodes| nodes.iter().any(|one| one.name == node.name)),
         }

@@ -25,7 +25,7 @@ use prost::Message as _;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skep_netmodel::{
-    AUDIT, ClusterNetworkPolicy, HAS_POLICIES, ON_OTHER_NODE, ObjectName, WEIGHTS, WIREGUARD_KEYS,
+    AUDIT, ClusterNetworkPolicy, HAS_POLICIES, NodeId, ON_OTHER_NODE, ObjectName, WEIGHTS, WIREGUARD_KEYS,
     WIREGUARD_POD_RANGES, WIREGUARD_ROTATE,
 };
 
@@ -336,7 +336,11 @@ fn decode_endpoint(endpoint: v1::Endpoint, node: &str, own: u64) -> Endpoint {
     Endpoint {
         addresses: ip.into_iter().chain(addresses).collect(),
         conditions: Some(EndpointConditions { ready, serving, terminating: Some(terminating) }),
-        node_name: (endpoint.node == own).then(|| node.to_owned()),
+        node_name: match endpoint.node {
+            0 => None,
+            id if id == own => Some(node.to_owned()),
+            id => Some(NodeId::from_hash(id).to_string()),
+        },
         hostname: filled(hostname),
         hints,
         ..Endpoint::default()

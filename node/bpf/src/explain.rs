@@ -167,6 +167,7 @@ impl<'a> Explainer<'a> {
             Err(elsewhere) => return Ok(elsewhere),
         };
         steps.extend(self.ejections(asked, question.proto, !matches!(origin, Origin::Outside(..))));
+        steps.extend(self.tiers(asked, question.proto, !matches!(origin, Origin::Outside(..))));
         let has_socket = matches!(question.proto, PROTO_TCP | PROTO_UDP)
             && question.has_socket
             && !matches!(origin, Origin::Outside(..));

@@ -132,9 +132,10 @@ impl Loops<'_> {
         });
         let own = Feed::named(client, &mut watches.node, &options.name);
         let services = watches.replica.reader(&[Kind::Service, Kind::Slice]);
+        let nodes = watches.replica.clone();
         tasks.spawn("services", move |stop| {
             let host_ports = host_ports::follow(attachments.clone(), addresses.clone());
-            let inputs = writer.follow(services.items(), host_ports, services::zones(own.events()));
+            let inputs = writer.follow(services.items(), host_ports, services::zones(own.events()), nodes.events());
             on_own_thread(writer.clone().run(inputs, identity.clone(), stop))
         });
         Ok(())

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
 use ipnet::IpNet;
 use skep_bpf::{Error, KernelDrops, ServiceStatsRow};
-use skep_netmodel::{Backend, BackendState, Ejection, PortName, WEIGHT_DEFAULT};
+use skep_netmodel::{Backend, BackendState, BackendTier, Ejection, PortName, ServiceSpec, WEIGHT_DEFAULT};
 use skep_observe::{Inspector, Verify as _};
 use skep_telemetry::{Component, Sample, labels, write_histograms, write_metric, write_pressure};
 
@@ -60,9 +60,20 @@ fn write_kernel_drops(text: &mut String, drops: KernelDrops) {
     }
 }
 
+fn write_tiers(text: &mut String, specs: &[Arc<ServiceSpec>]) {
+    let samples = specs.iter().filter(|spec| spec.tiers.is_some()).flat_map(|spec| {
+        let (service, shares) = (spec.name.to_string(), BackendTier::shares(spec.backends.iter().copied()));
+        let names = move |tier: BackendTier| labels([("service", service.as_str()), ("tier", tier.name())]);
+        shares.into_iter().map(move |(tier, share)| Sample::new(names(tier), share))
+    });
+    let help = "Fraction of this node's new connections that a tier of backends gets";
+    write_metric(text, "skep_service_tier_share", "gauge", help, samples.take(BACKEND_SAMPLES_MAX));
+}
+
 /// Only unusual backends have samples, because there may be a million others.
 fn write_backends(text: &mut String, tables: &ServiceTables) {
     let specs = tables.written();
+    write_tiers(text, &specs);
     let all = || specs.iter().flat_map(|spec| spec.backends.iter().map(|backend| (&spec.name, backend)));
     let names = |port: &PortName, backend: &Backend, reason: Option<Ejection>| {
         let (service, end) =
@@ -74,7 +85,7 @@ fn write_backends(text: &mut String, tables: &ServiceTables) {
     let weights = weighted.map(|(port, backend)| (names(port, backend, None), backend.weight)).collect();
     let ejected = all().filter_map(|(port, backend)| match backend.state {
         BackendState::Ejected(reason) => Some((names(port, backend, Some(reason)), 1)),
-        BackendState::Active | BackendState::Terminating => None,
+        BackendState::Active | BackendState::Standby | BackendState::Terminating => None,
     });
     let ejected = ejected.take(BACKEND_SAMPLES_MAX).collect();
     // The two lists of a port may have the same backend.

@@ -3,6 +3,7 @@
 //! The programs' reports are only hints, because a client whose SYNs a policy drops causes them
 //! too. The daemon's own probes decide.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -16,7 +17,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use rand::seq::IndexedRandom as _;
 use skep_bpf::{BackendKey, Drift, Location};
-use skep_netmodel::{Backend, BackendState, Ejection, ObjectName};
+use skep_netmodel::{Backend, Ejection, NodeId, ObjectName};
 use skep_netstream::pause_after;
 use skep_telemetry::{Component, Counter, Family, Labels};
 use tokio::net::TcpStream;
@@ -76,6 +77,17 @@ enum Probe {
     Unknown,
 }
 
+/// A backend's location, and healthy backends with theirs.
+struct Comparison {
+    own: Location,
+    is_external: bool,
+    /// Of its own Service: one on its node, and others elsewhere.
+    peers: Vec<(SocketAddr, Location)>,
+    /// Of the backup, or of the Service that it is a backup for. They may have other policies, so
+    /// they only show that this node is not cut off.
+    witnesses: Vec<(SocketAddr, Location)>,
+}
+
 /// Observations of a backend that does not answer.
 #[derive(Clone, Copy, Debug, Default)]
 struct Evidence {
@@ -87,15 +99,20 @@ struct Evidence {
     has_remote_peer: bool,
     /// Whether the node of another backend is this one, or has answered.
     has_other_node: bool,
+    /// Whether it is outside the cluster, where no policy selects it.
+    is_external: bool,
+    /// Whether the host of a witness is this node, or has answered.
+    has_witness: bool,
 }
 
 impl Evidence {
     /// `None` if a policy or this node's own connection may be the cause.
     fn failure(self) -> Option<Ejection> {
-        if self.is_node_silent && self.has_other_node {
+        if self.is_node_silent && (self.has_other_node || self.has_witness) {
             return Some(Ejection::Unreachable);
         }
-        (self.is_local || self.has_remote_peer).then_some(Ejection::Unanswered)
+        (self.is_local || self.has_remote_peer || (self.is_external && self.has_witness))
+            .then_some(Ejection::Unanswered)
     }
 }
 
@@ -220,7 +237,7 @@ async fn watch(tables: &Arc<ServiceTables>, suspect: &Suspect, passes: u32) -> b
 async fn diagnose(tables: &Arc<ServiceTables>, suspect: &Suspect) -> Option<Option<Ejection>> {
     let suspect = suspect.clone();
     let backend = suspect.backend;
-    let (location, peers) = blocking(tables, move |tables| locate(tables, &suspect)).await?;
+    let comparison = blocking(tables, move |tables| locate(tables, &suspect)).await?;
     let own = async {
         match probe(backend).await {
             Probe::Accepted | Probe::Unknown => Err(None),
@@ -230,19 +247,30 @@ async fn diagnose(tables: &Arc<ServiceTables>, suspect: &Suspect) -> Option<Opti
     };
     let evidence = async {
         sleep(COMPARE_AFTER).await;
-        Ok(compare(location, &peers).await)
+        Ok(compare(comparison).await)
     };
     Some(tokio::try_join!(own, evidence).map_or_else(|answer| answer, |((), evidence)| evidence.failure()))
 }
 
-/// Where a backend is, and some active backends of its Service: one on its node, and others
-/// elsewhere.
-fn locate(tables: &ServiceTables, suspect: &Suspect) -> Option<(Location, Vec<(SocketAddr, Location)>)> {
+/// Where a backend is, and the healthy backends to compare it with.
+fn locate(tables: &ServiceTables, suspect: &Suspect) -> Option<Comparison> {
     let (spec, kernel) = (tables.ejecting(&suspect.service, suspect.backend)?, tables.datapath().inspect());
-    let locate = |end: SocketAddr| kernel.locate(end.ip()).unwrap_or(Location::Unknown);
+    let node = |end: SocketAddr| spec.tiers.as_ref()?.node_of(end);
+    // Beside another pod network, the kernel's tables have no other nodes.
+    let listed = |end| node(end).and_then(|node| tables.census.borrow().address(node)).map(Location::Node);
+    let locate = |end: SocketAddr| match kernel.locate(end.ip()) {
+        Ok(Location::Unknown) | Err(_) => listed(end).unwrap_or(Location::Unknown),
+        Ok(known) => known,
+    };
     let own = locate(suspect.backend);
-    let active = spec.backends.partition_point(|backend| backend.state == BackendState::Active);
-    let sample = spec.backends.get(..active)?.sample(&mut rand::rng(), PEER_SAMPLE).map(Backend::end);
+    let (mut same, mut others) = (Cow::Borrowed(spec.healthy()), Vec::new());
+    if spec.options.has_backup {
+        let is_backup = spec.backends.iter().any(|one| one.is_backup() && one.end() == suspect.backend);
+        others.extend(same.to_mut().extract_if(.., |one| one.is_backup() != is_backup).map(|one| one.end()));
+    }
+    let witnesses = others.sample(&mut rand::rng(), PEER_SAMPLE).map(|end| (*end, locate(*end)));
+    let witnesses = witnesses.filter(|(_, at)| *at != own || own == Location::Unknown).take(PEERS).collect();
+    let sample = same.sample(&mut rand::rng(), PEER_SAMPLE).map(Backend::end);
     let sample = sample.filter(|end| *end != suspect.backend).map(|end| (end, locate(end)));
     let (mut peers, beside): (Vec<_>, Vec<_>) =
         sample.partition(|(_, location)| *location != own || own == Location::Unknown);
@@ -250,24 +278,31 @@ fn locate(tables: &ServiceTables, suspect: &Suspect) -> Option<(Location, Vec<(S
     peers.sort_by_cached_key(|(_, location)| (*location == Location::Local, rand::random::<u8>()));
     peers.truncate(PEERS);
     peers.extend(beside.first());
-    Some((own, peers))
+    let is_external = own == Location::Unknown && node(suspect.backend) == Some(NodeId::NONE);
+    Some(Comparison { own, is_external, peers, witnesses })
 }
 
 /// Probes a backend's node, other backends and their nodes.
-async fn compare(own: Location, peers: &[(SocketAddr, Location)]) -> Evidence {
+async fn compare(Comparison { own, is_external, peers, witnesses }: Comparison) -> Evidence {
     let node_of = |location: Location| match location {
         Location::Node(address) => Some(SocketAddr::new(address, NODE_PORT)),
         Location::Local | Location::Unknown => None,
     };
     let is_local = |location: Location| location == Location::Local;
-    let (is_node_silent, has_remote_peer, has_remote_node) = tokio::join!(
+    let has_local_witness = witnesses.iter().any(|(_, location)| is_local(*location));
+    let remote = witnesses.into_iter().filter(|(_, location)| !is_local(*location));
+    let remote: Vec<_> = remote.map(|(end, location)| node_of(location).unwrap_or(end)).collect();
+    let (is_node_silent, has_remote_peer, has_remote_node, has_remote_witness) = tokio::join!(
         OptionFuture::from(node_of(own).map(probe)).map(|probe| probe == Some(Probe::Silent)),
         any_answers(peers.iter().filter(|(_, location)| !is_local(*location)).map(|(end, _)| *end).collect::<Vec<_>>()),
         any_answers(peers.iter().filter_map(|(_, location)| node_of(*location)).collect::<Vec<_>>()),
+        any_answers(remote),
     );
     Evidence {
         is_local: is_local(own),
         is_node_silent,
+        is_external,
+        has_witness: has_local_witness || has_remote_witness,
         has_remote_peer,
         has_other_node: has_remote_node || peers.iter().any(|(_, location)| is_local(*location)),
     }
@@ -314,6 +349,10 @@ mod tests {
             (Evidence { is_node_silent: true, ..none }, None),
             (Evidence { is_node_silent: true, has_other_node: true, ..none }, Some(Ejection::Unreachable)),
             (Evidence { has_remote_peer: true, has_other_node: true, ..none }, Some(Ejection::Unanswered)),
+            (Evidence { has_witness: true, ..none }, None),
+            (Evidence { is_external: true, ..none }, None),
+            (Evidence { is_node_silent: true, has_witness: true, ..none }, Some(Ejection::Unreachable)),
+            (Evidence { is_external: true, has_witness: true, ..none }, Some(Ejection::Unanswered)),
             (Evidence { is_local: true, ..none }, Some(Ejection::Unanswered)),
         ] {
             assert_eq!(evidence.failure(), failure, "{evidence:?}");

@@ -19,13 +19,13 @@ use std::sync::{Arc, Weak};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use futures::stream::select;
-use k8s_openapi::api::core::v1::Node;
+use futures::stream::{once, select};
+use k8s_openapi::api::core::v1::{Node, Service};
 use kube::Client;
-use kube::runtime::watcher::Config;
+use kube::runtime::watcher::{Config, Event};
 use skep_bpf::{Datapath, MapSizes, Phase, Timeouts, Xdp};
-use skep_informer::{Recorder, watch};
-use skep_netmodel::NodeIdentity;
+use skep_informer::{Events, Recorder, watch};
+use skep_netmodel::{NodeIdentity, Options};
 use skep_netstream::Item;
 use skep_observe::{InspectService, Timing, Verify};
 use skep_supervisor::Tasks;
@@ -254,11 +254,26 @@ async fn follow(name: String, client: Client, writer: ServiceLoop, stop: Cancell
             own.zone
         });
         let ours = || Config::default().labels(OURS);
-        let items = select(watch(&client, ours()).map(Item::Service), watch(&client, ours()).map(Item::Slice));
-        let inputs = writer.follow(items.boxed(), host_ports::none(), zones.boxed());
+        let (services, nodes) = with_nodes(watch(&client, ours()), client.clone());
+        let items = select(services.map(Item::Service), watch(&client, ours()).map(Item::Slice));
+        let inputs = writer.follow(items.boxed(), host_ports::none(), zones.boxed(), nodes);
         on_own_thread(writer.run(inputs, identity, stop)).await;
     };
     tokio::join!(watching, writing);
+}
+
+/// Adds a watch of all Nodes, which begins with the first Service that has tiers.
+fn with_nodes(services: Events<Service>, client: Client) -> (Events<Service>, Events<Node>) {
+    let needed = CancellationToken::new();
+    let nodes = once(needed.clone().cancelled_owned()).flat_map(move |()| watch(&client, Config::default()));
+    let services = services.inspect(move |event| {
+        if let Event::Apply(service) | Event::InitApply(service) = event
+            && service.metadata.annotations.as_ref().is_some_and(|all| Options::parse(all).0.has_tiers())
+        {
+            needed.cancel();
+        }
+    });
+    (services.boxed(), nodes.boxed())
 }
 
 /// Reads the state of the Node.

@@ -1,5 +1,6 @@
 //! Writes the kernel's service tables, from Services and EndpointSlices.
 
+mod census;
 mod tables;
 mod tracker;
 
@@ -84,6 +85,7 @@ impl ServiceLoop {
         items: BoxStream<'static, Item>,
         host_ports: BoxStream<'static, Input>,
         zones: BoxStream<'static, Option<String>>,
+        nodes: Events<Node>,
     ) -> Inputs<Input> {
         let quarantine = self.quarantine.clone();
         let input = move |item| match item {
@@ -92,7 +94,10 @@ impl ServiceLoop {
             Item::End(mark) => ready(Some(Input::End(mark))),
             _ => ready(None),
         };
-        Inputs::new([items.filter_map(input).boxed(), host_ports, zones.map(Input::Zone).boxed()])
+        let tables = Arc::clone(&self.tables);
+        let census = census::follow(nodes).inspect(move |it| _ = tables.census.send_replace(Arc::clone(it)));
+        let census = census.map(Input::Census).boxed();
+        Inputs::new([census, items.filter_map(input).boxed(), host_ports, zones.map(Input::Zone).boxed()])
     }
 
     /// Writes until `stop`. Nothing is written before all lists are complete, so that the tables of

@@ -185,6 +185,7 @@ fn service(row: ServiceRow, open: Option<&OpenConnections>) -> v1::Service {
         kind: row.kind.to_owned(),
         base: row.base,
         active: row.active,
+        standby: row.standby,
         ejected: row.ejected,
         terminating: row.terminating,
         algorithm: row.algorithm.name().to_owned(),
@@ -198,6 +199,7 @@ fn service(row: ServiceRow, open: Option<&OpenConnections>) -> v1::Service {
 fn backend(row: BackendRow, open: Option<&OpenConnections>) -> v1::Backend {
     let (state, reason) = match row.state {
         BackendState::Active => ("active", ""),
+        BackendState::Standby => ("standby", ""),
         BackendState::Ejected(reason) => ("ejected", reason.name()),
         BackendState::Terminating => ("terminating", ""),
     };
@@ -214,6 +216,7 @@ fn backend(row: BackendRow, open: Option<&OpenConnections>) -> v1::Backend {
         state: state.to_owned(),
         reason: reason.to_owned(),
         weight: row.weight.into(),
+        tier: row.tier.map_or("", |tier| tier.name()).to_owned(),
         open,
         pod: row.pod,
     }

@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 
 use skep_abi::{
-    BACKEND_REFUSED, BACKEND_TERMINATING, BACKEND_UNANSWERED, BACKEND_UNREACHABLE, Backend, MaglevRow,
-    SVC_LEAST_CONNECTIONS, SVC_MAGLEV, SVC_ROUND_ROBIN, SVC_SOURCE_HASH, Svc,
+    BACKEND_REFUSED, BACKEND_STANDBY, BACKEND_STATE, BACKEND_TERMINATING, BACKEND_TIER_SHIFT, BACKEND_UNANSWERED,
+    BACKEND_UNREACHABLE, Backend, MaglevRow, SVC_LEAST_CONNECTIONS, SVC_MAGLEV, SVC_ROUND_ROBIN, SVC_SOURCE_HASH, Svc,
 };
-use skep_netmodel::{Algorithm, BackendState, Ejection, maglev_table, turns};
+use skep_netmodel::{Algorithm, BackendState, BackendTier, Ejection, maglev_table, turns};
 
 const ALGORITHMS: [(Algorithm, u32); 4] = [
     (Algorithm::Maglev, SVC_MAGLEV),
@@ -14,7 +14,8 @@ const ALGORITHMS: [(Algorithm, u32); 4] = [
     (Algorithm::RoundRobin, SVC_ROUND_ROBIN),
     (Algorithm::LeastConnections, SVC_LEAST_CONNECTIONS),
 ];
-const STATES: [(BackendState, u8); 4] = [
+const STATES: [(BackendState, u8); 5] = [
+    (BackendState::Standby, BACKEND_STANDBY),
     (BackendState::Terminating, BACKEND_TERMINATING),
     (BackendState::Ejected(Ejection::Refused), BACKEND_REFUSED),
     (BackendState::Ejected(Ejection::Unanswered), BACKEND_UNANSWERED),
@@ -37,16 +38,21 @@ pub(crate) fn state_flag(state: BackendState) -> u8 {
     STATES.iter().find(|(known, _)| *known == state).map_or(0, |(_, flag)| *flag)
 }
 
+pub(crate) fn tier_bits(tier: Option<BackendTier>) -> u8 {
+    tier.map_or(0, |tier| (tier as u8 + 1) << BACKEND_TIER_SHIFT)
+}
+
 /// The backend in a row.
 pub fn decode_row(row: &Backend) -> skep_netmodel::Backend {
     let state = STATES.iter().find(|(_, flag)| row.flags & flag != 0).map_or(BackendState::Active, |(state, _)| *state);
-    skep_netmodel::Backend { state, address: row.addr.into(), port: row.port.get(), weight: row.weight }
+    let tier = BackendTier::ALL.into_iter().find(|tier| tier_bits(Some(*tier)) == row.flags & !BACKEND_STATE);
+    skep_netmodel::Backend { state, address: row.addr.into(), port: row.port.get(), weight: row.weight, tier }
 }
 
 /// The table for the active backends of a list: a Maglev table if it `is_hashed`, and otherwise
 /// their turns.
 pub(crate) fn table_of(rows: &[Backend], slots: u32, is_hashed: bool) -> Vec<MaglevRow> {
-    let active = rows.iter().filter(|row| row.flags == 0);
+    let active = rows.iter().filter(|row| row.flags & BACKEND_STATE == 0);
     let (backends, weights): (Vec<SocketAddr>, Vec<u16>) =
         active.map(|row| (decode_row(row).end(), row.weight)).unzip();
     let table = match is_hashed {

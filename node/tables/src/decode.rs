@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 use skep_abi::{
-    Backend, Ip, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_INTERNAL, SVC_ADDRESS, SVC_EXTERNAL, SVC_NODE_PORT,
-    SVC_SOURCES, Source, Svc, SvcKey,
+    BACKEND_STANDBY, Backend, Ip, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_INTERNAL, SVC_ADDRESS, SVC_EXTERNAL,
+    SVC_NODE_PORT, SVC_SOURCES, Source, Svc, SvcKey,
 };
-use skep_netmodel::{Algorithm, BackendState};
+use skep_netmodel::{Algorithm, BackendState, BackendTier};
 
 use crate::{Dump, decode_algorithm, decode_row};
 
@@ -33,6 +33,8 @@ pub struct ServiceRow {
     pub base: u32,
     /// Active backends.
     pub active: u32,
+    /// Healthy backends whose tier is not needed.
+    pub standby: u32,
     /// Ejected backends.
     pub ejected: u32,
     /// Terminating backends.
@@ -70,6 +72,8 @@ pub struct BackendRow {
     pub state: BackendState,
     /// Its current weight.
     pub weight: u16,
+    /// Its tier, if the Service has tiers.
+    pub tier: Option<BackendTier>,
     /// Local pod that has the address; empty for others.
     pub pod: String,
 }
@@ -98,7 +102,7 @@ fn decode(dump: &Dump, complete: impl Fn(&mut ServiceRow, &Svc, &dyn Fn(u32) -> 
         .iter()
         .filter(|(_, frontend)| frontend.flags & SVC_ADDRESS == 0)
         .map(|(key, frontend)| {
-            let mut row = decode_frontend(key, frontend, name(frontend.service), dump.ejected(frontend));
+            let mut row = decode_frontend(key, frontend, name(frontend.service), dump);
             if frontend.flags & SVC_SOURCES != 0 {
                 row.sources = decode_sources(frontend.service, dump);
             }
@@ -110,7 +114,8 @@ fn decode(dump: &Dump, complete: impl Fn(&mut ServiceRow, &Svc, &dyn Fn(u32) -> 
     rows
 }
 
-fn decode_frontend(key: &SvcKey, frontend: &Svc, name: String, ejected: u32) -> ServiceRow {
+fn decode_frontend(key: &SvcKey, frontend: &Svc, name: String, dump: &Dump) -> ServiceRow {
+    let (standby, ejected) = (dump.inactive(frontend, BACKEND_STANDBY), dump.ejected(frontend));
     // `namespace/pod/name` is a `hostPort`. No Service can have such a name.
     let is_pods = name.split_once('/').is_some_and(|(_, rest)| rest.starts_with("pod/"));
     ServiceRow {
@@ -128,8 +133,9 @@ fn decode_frontend(key: &SvcKey, frontend: &Svc, name: String, ejected: u32) -> 
         },
         base: frontend.base,
         active: frontend.active,
+        standby,
         ejected,
-        terminating: frontend.terminating - ejected,
+        terminating: frontend.terminating.saturating_sub(standby + ejected),
         algorithm: decode_algorithm(frontend),
         affinity_timeout_s: frontend.affinity_timeout_s,
         maglev_slots: frontend.slots,
@@ -164,6 +170,7 @@ fn decode_backend(row: u32, backend: &Backend, service: String, pod: &impl Fn(Ip
         protocol: protocol(backend.proto),
         state: decode_row(backend).state,
         weight: backend.weight,
+        tier: decode_row(backend).tier,
         pod: pod(address).unwrap_or_default(),
     }
 }

@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_abi::{BACKEND_TERMINATING, Backend, MaglevRow, SVC_ADDRESS, SourcePrefix, Svc, SvcKey};
+use skep_abi::{
+    BACKEND_REFUSED, BACKEND_UNANSWERED, BACKEND_UNREACHABLE, Backend, MaglevRow, SVC_ADDRESS, SourcePrefix, Svc,
+    SvcKey,
+};
 
 use crate::balancing::{decode_algorithm, table_of};
 use crate::tables::{Ids, ServiceEntry};
@@ -34,8 +37,13 @@ impl Dump {
 
     /// The number of a service's ejected backends.
     pub fn ejected(&self, frontend: &Svc) -> u32 {
+        self.inactive(frontend, BACKEND_REFUSED | BACKEND_UNANSWERED | BACKEND_UNREACHABLE)
+    }
+
+    /// The number of a service's backends that are in one of these states.
+    pub(crate) fn inactive(&self, frontend: &Svc, flags: u8) -> u32 {
         let inactive = self.list(frontend).iter().skip(frontend.active as usize);
-        inactive.filter(|row| row.flags & !BACKEND_TERMINATING != 0).count() as u32
+        inactive.filter(|row| row.flags & flags != 0).count() as u32
     }
 
     /// The Maglev table of a service; empty if it has none, or the map is too short.

@@ -91,7 +91,7 @@ impl Show for Svc {
         }
         let mut text = format!("service {}, rows from {}, {} active", self.service, self.base, self.active);
         if self.terminating > 0 {
-            text += &format!(", {} terminating or ejected", self.terminating);
+            text += &format!(", {} inactive", self.terminating);
         }
         if self.affinity_timeout_s > 0 {
             text += &format!(", affinity {} s", self.affinity_timeout_s);
@@ -112,12 +112,19 @@ impl Show for Svc {
 impl Show for Backend {
     fn show(&self) -> String {
         let weight = if self.weight == WEIGHT_DEFAULT { String::new() } else { format!(", weight {}", self.weight) };
+        let tier = decode_row(self).tier.map(|tier| format!(", tier {}", tier.name())).unwrap_or_default();
         let state = match decode_row(self).state {
             BackendState::Active => String::new(),
+            BackendState::Standby => ", standby".to_owned(),
             BackendState::Ejected(reason) => format!(", ejected ({})", reason.name()),
             BackendState::Terminating => ", terminating".to_owned(),
         };
-        format!("{}/{} of service {}{weight}{state}", end(&self.addr, self.port), protocol(self.proto), self.service)
+        format!(
+            "{}/{} of service {}{weight}{tier}{state}",
+            end(&self.addr, self.port),
+            protocol(self.proto),
+            self.service
+        )
     }
 }
 

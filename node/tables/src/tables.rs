@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use skep_abi::{
-    BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_EXTERNAL, SCOPE_INTERNAL,
-    SOURCES, SVC, SVC_DSR, SVC_EXTERNAL, SVC_EXTERNAL_IP, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_RESET, SVC_SOURCES,
-    SVC_TWO_SCOPES, Source, SourcePrefix, Svc, SvcKey,
+    BACKEND_STATE, BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_EXTERNAL,
+    SCOPE_INTERNAL, SOURCES, SVC, SVC_DSR, SVC_EXTERNAL, SVC_EXTERNAL_IP, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_RESET,
+    SVC_SOURCES, SVC_TWO_SCOPES, Source, SourcePrefix, Svc, SvcKey,
 };
 use skep_netmodel::{Change, FrontendAddress, Protocol, Scope, ServiceSpec};
 
 use crate::addresses::{Addresses, wildcard};
-use crate::balancing::{algorithm_flag, state_flag, table_of};
+use crate::balancing::{algorithm_flag, state_flag, table_of, tier_bits};
 use crate::{Full, Plan, Range, Ranges};
 
 /// Sizes of the maps, in entries.
@@ -266,7 +266,7 @@ impl Tables {
             plan.names.push((id, want.name.clone()));
         }
         let is_hashed = want.spec.options.algorithm.is_hashed();
-        let terminating = want.rows.iter().filter(|row| row.flags != 0).count() as u32;
+        let terminating = want.rows.iter().filter(|row| row.flags & BACKEND_STATE != 0).count() as u32;
         let frontends: BTreeMap<SvcKey, Svc> = keys(want.spec)
             .zip(want.spec.slots())
             .map(|((key, flags), slots)| {
@@ -393,6 +393,7 @@ fn encode_rows(spec: &ServiceSpec, service: u32) -> Arc<[Backend]> {
     let proto = proto_of(spec.protocol);
     let rows = spec.backends.iter().map(|backend| {
         let (addr, port, flags) = (backend.address.into(), Be16::new(backend.port), state_flag(backend.state));
+        let flags = flags | tier_bits(backend.tier);
         Backend { addr, port, proto, flags, service, weight: backend.weight, pad: [0; 6] }
     });
     rows.collect()

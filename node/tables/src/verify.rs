@@ -92,7 +92,7 @@ fn row(row: &ServiceRow) -> (String, String) {
             let strange = if one.service_id == row.id { "" } else { " of another service" };
             format!(
                 "{}{strange}",
-                Backend { state: one.state, address: one.address, port: one.port, weight: one.weight }
+                Backend { state: one.state, address: one.address, port: one.port, weight: one.weight, tier: one.tier }
             )
         })
         .collect();

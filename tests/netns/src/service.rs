@@ -38,6 +38,7 @@ pub fn service(name: &str, protocol: Protocol, frontends: &[Frontend], backends:
         backends,
         affinity_timeout_s: 0,
         remote_only: false,
+        tiers: None,
         sources: Vec::new(),
         options: Options::default(),
     }))

@@ -84,6 +84,8 @@ annotations:
     groups:
       - {lb-algorithm: <algorithm>}
       - {forwarding-mode: snat|dsr}
+      - {prefer: zone|node}
+      - {backup: <name>}
       - {removed-backends: keep|reset, outlier-detection: enabled|disabled}
       - {slow-start-seconds: <number>}
       # Nodes also get unknown annotations with this prefix.

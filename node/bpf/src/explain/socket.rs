@@ -9,7 +9,7 @@ use skep_abi::{
     SVC_REMOTE_ONLY, SVC_ROUND_ROBIN, Svc, SvcKey,
 };
 use skep_logic::{Previous, Selected, Selection, Tables, find, is_hashed, is_service_address, pick, socket_hash};
-use skep_netmodel::{Algorithm, BackendState};
+use skep_netmodel::{Algorithm, BackendState, BackendTier};
 use skep_tables::{MapEntry, decode_algorithm, decode_row};
 
 use super::{Explainer, Origin, Outcome, Question, Step, Verdict, entry, step, stopped};
@@ -124,6 +124,17 @@ impl Explainer<'_> {
         let decision =
             format!("this node avoids backends of Service {} that fail its probes", self.service_name(&frontend));
         (!entries.is_empty()).then(|| step("outlier detection", &decision, entries))
+    }
+
+    /// A step with the shares of the tiers of the Service at a destination, if it has tiers.
+    pub(super) fn tiers(&self, to: SocketAddr, proto: u8, inside: bool) -> Option<Step> {
+        let (frontend, _) = self.service_entry(to, proto, inside)?;
+        let rows = (frontend.base..).take(frontend.active.saturating_add(frontend.terminating) as usize);
+        let shares = BackendTier::shares(rows.map_while(|row| Some(decode_row(&self.rows.get(row)?))));
+        let shares: Vec<_> = shares.iter().map(|(tier, it)| format!("{} {:.0} %", tier.name(), it * 100.0)).collect();
+        let (service, list) = (self.service_name(&frontend), shares.join(", "));
+        let decision = format!("this node's new connections to Service {service}, by tier: {list}");
+        (frontend.active > 0 && !shares.is_empty()).then(|| step("tiers", &decision, Vec::new()))
     }
 
     /// Simulates `connect`: returns the possible backends, or the call's error.

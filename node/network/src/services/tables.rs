@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use rand::seq::SliceRandom as _;
 use skep_bpf::{Datapath, Drift, Error, OpenConnections};
 use skep_clock::InstantExt as _;
-use skep_netmodel::{Adjustments, BackendState, Change, Ejection, ObjectName, PortName, Protocol, ServiceSpec};
+use skep_netmodel::{Adjustments, BackendState, Census, Change, Ejection, ObjectName, PortName, Protocol, ServiceSpec};
 use skep_observe::{Difference, Inspector, Verify};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::tracker::TableUpdate;
 use crate::stale::PodNamespaces;
@@ -33,6 +33,7 @@ pub(crate) struct ServiceTables {
     /// The origin of the times in [`Adjustments`].
     created: Instant,
     pub(crate) pods: OnceLock<PodNamespaces>,
+    pub(crate) census: watch::Sender<Arc<Census>>,
     /// The last count of open connections, and until when it is reused.
     open: Mutex<Option<(Instant, Arc<OpenConnections>)>>,
 }
@@ -91,15 +92,17 @@ impl Desired {
 }
 
 fn may_eject(spec: &ServiceSpec, backend: SocketAddr) -> bool {
-    let key = (BackendState::Active, backend.ip(), backend.port());
-    let is_active = spec.backends.binary_search_by_key(&key, |one| (one.state, one.address, one.port)).is_ok();
-    is_active && spec.active().nth(1).is_some() && spec.protocol == Protocol::Tcp && !spec.options.keeps_outliers
+    let is_ready = [BackendState::Active, BackendState::Standby].into_iter().any(|state| {
+        let key = (state, backend.ip(), backend.port());
+        spec.backends.binary_search_by_key(&key, |one| (one.state, one.address, one.port)).is_ok()
+    });
+    is_ready && spec.healthy().len() > 1 && spec.protocol == Protocol::Tcp && !spec.options.keeps_outliers
 }
 
 impl ServiceTables {
     pub(crate) fn new(datapath: Arc<Datapath>) -> Self {
-        let (desired, gone, pods, open) = Default::default();
-        ServiceTables { datapath, desired, gone, foreign_pods: false, created: Instant::now(), pods, open }
+        let (desired, gone, pods, census, open) = Default::default();
+        ServiceTables { datapath, desired, gone, foreign_pods: false, created: Instant::now(), pods, census, open }
     }
 
     /// For use beside the pod network of another component.

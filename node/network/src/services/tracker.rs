@@ -11,7 +11,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
 use kube::runtime::watcher::Event;
 use skep_netmodel::{
-    Change, HealthCheck, HostPorts, Model, NodeIdentity, ObjectName, Outcome, PortName, Problem, ServiceSpec,
+    Census, Change, HealthCheck, HostPorts, Model, NodeIdentity, ObjectName, Outcome, PortName, Problem, ServiceSpec,
 };
 use skep_netstream::{Backlog, Mark};
 
@@ -28,6 +28,7 @@ pub(crate) enum Input {
     HostPorts(BTreeMap<ObjectName, HostPorts>),
     NodeAddresses(Vec<IpAddr>),
     Zone(Option<String>),
+    Census(Arc<Census>),
     /// The end of an update of the network stream.
     End(Mark),
 }
@@ -136,6 +137,7 @@ impl ServiceTracker {
             }
             Input::NodeAddresses(addresses) => self.model.replace_node_addresses(addresses),
             Input::Zone(zone) => self.model.replace_zone(zone),
+            Input::Census(census) => self.model.replace_census(census),
             Input::End(mark) => return self.backlog.end(mark),
         };
         self.record(outcome);

@@ -26,6 +26,7 @@ fn spec(text: &str, vip: u8, node_port: Option<u16>, hosts: &[(u8, BackendState)
         backends: hosts.iter().map(backend).collect(),
         affinity_timeout_s: 0,
         remote_only: false,
+        tiers: None,
         sources: Vec::new(),
         options: Options::default(),
     }

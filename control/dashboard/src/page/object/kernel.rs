@@ -163,6 +163,10 @@ fn rows(node: &str, report: &Result<Report, ApiError>) -> Markup {
                 td data-label="Backends" { details {
                     summary {
                         (entry.active)
+                        @if entry.backends.first().is_some_and(|first| first.tier == "backup") {
+                            " " span.refused { "of the backup" }
+                        }
+                        @if entry.standby > 0 { ", " (entry.standby) " standby" }
                         @if entry.ejected > 0 { ", " span.refused { (entry.ejected) " ejected" } }
                         @if entry.terminating > 0 { ", " (entry.terminating) " terminating" }
                     }
@@ -170,6 +174,7 @@ fn rows(node: &str, report: &Result<Report, ApiError>) -> Markup {
                         (backend.address) ":" (backend.port)
                         @if backend.state != "active" { " " (backend.state) }
                         @if !backend.reason.is_empty() { " (" (backend.reason) ")" }
+                        @if !backend.tier.is_empty() { ", tier " (backend.tier) }
                         @if backend.weight > 0 { ", weight " (backend.weight) }
                         @if let Some(open) = backend.open { ", " (open) " open" }
                     } }

@@ -288,7 +288,10 @@ pub(super) fn status(errors: &mut Errors, service: &Service) {
 /// Validates the annotations of Skep's load balancing. An update may keep a stored invalid value.
 pub(super) fn balancing(errors: &mut Errors, new: &Service, old: Option<&Service>) {
     let invalid = |service: &Service| {
-        service.metadata.annotations.as_ref().map(|all| skep_balancing::Options::parse(all).1).unwrap_or_default()
+        let Some(all) = &service.metadata.annotations else { return Vec::new() };
+        let name = service.metadata.name.as_deref().unwrap_or_default();
+        let has_distribution = service.spec.as_ref().is_some_and(|spec| spec.traffic_distribution.is_some());
+        [skep_balancing::Options::parse(all).1, skep_balancing::tier_conflicts(all, name, has_distribution)].concat()
     };
     let stored = old.map(invalid).unwrap_or_default();
     invalid(new).iter().filter(|one| !stored.contains(one)).for_each(|one| errors.invalid_annotation(one));
