@@ -385,7 +385,7 @@ mod tests {
             {
                 continue;
             }
-            let mut site = Site::start(subject.service(), 3).unwrap();
+            let mut site = Site::start(subject.service(), 3, Default::default()).unwrap();
             for family in Family::value_variants().iter().filter(|family| subject.service().supports(**family)) {
                 reach_all_targets(&mut site, *subject, *family);
             }
@@ -437,7 +437,7 @@ mod tests {
         let mut catalog = Catalog::new(Size { services: 1, endpoints: 0, family: Family::Ipv4 }, &[]);
         catalog.add_filler();
         catalog.services[0].protocol = Protocol::Udp;
-        let mut site = Site::start(Subject::Skep.service(), 1).unwrap();
+        let mut site = Site::start(Subject::Skep.service(), 1, Default::default()).unwrap();
         site.write(&catalog.services, |_| true, None, SHORT_TIMEOUT).unwrap();
         let target = SocketAddr::new(catalog.services[0].cluster_ip, PORT);
         let answers = |netns: &Netns| crate::load::answers_within(netns, target, Duration::from_millis(10));

@@ -15,8 +15,8 @@ use crate::{
     admissionpolicy, attachdetach, bootstrap, clusterrole, credential, cronjob, csr, daemonset, deployment,
     devicetaint, disruption, endpoints, endpointslice, ephemeral, garbagecollector, gateway, job, legacytoken,
     loadbalancer, localvolume, namespace, nodeipam, nodelifecycle, persistentvolume, podautoscaler, podcertificate,
-    podgc, protection, replicaset, resourceclaim, resourcequota, rootca, serviceaccount, servicecidr, statefulset,
-    storagemigration, trustbundle, ttlafterfinished,
+    podgc, protection, replicaset, resourceclaim, resourcequota, rootca, scaletozero, serviceaccount, servicecidr,
+    statefulset, storagemigration, trustbundle, ttlafterfinished,
 };
 
 /// A controller's task, which runs until it is stopped.
@@ -65,6 +65,7 @@ controllers! {
     TtlAfterFinished, "ttl-after-finished-controller", |context, _| task(ttlafterfinished::run(context));
     Disruption, "disruption-controller", |context, _| task(disruption::run(context));
     HorizontalPodAutoscaler, "horizontal-pod-autoscaler-controller", |context, _| task(podautoscaler::run(context));
+    ScaleToZero, "scale-to-zero-controller", |context, _| task(scaletozero::run(context));
     EndpointSlice, "endpointslice-controller", |context, _| task(endpointslice::run(context));
     EndpointSliceMirroring, "endpointslice-mirroring-controller", |context, _| task(endpointslice::mirror(context));
     Endpoints, "endpoints-controller", |context, _| task(endpoints::run(context));

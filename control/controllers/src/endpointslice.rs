@@ -8,4 +8,4 @@ mod plan;
 mod run;
 
 pub(crate) use mirror::run as mirror;
-pub(crate) use run::run;
+pub(crate) use run::{by_service, run};

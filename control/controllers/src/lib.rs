@@ -61,6 +61,7 @@ mod resourceclaim;
 mod resourcequota;
 mod rootca;
 mod scale;
+mod scaletozero;
 mod selection;
 mod service;
 mod serviceaccount;

@@ -60,6 +60,24 @@ impl Resources {
         Ok(resource)
     }
 
+    /// A resource by its plural name, in the most stable version that has it. If none has, requests
+    /// for it fail with 404. The result has no kind.
+    pub(crate) async fn find_plural(&self, group: &str, plural: &str) -> Result<ApiResource, ScaleError> {
+        let mut version = None;
+        if !matches!(group, "" | "apps") {
+            match kube::discovery::group(&self.client, group).await {
+                Ok(found) => {
+                    let mut all = found.resources_by_stability().into_iter();
+                    version = all.find(|(it, _)| it.plural == plural).map(|(it, _)| it.version);
+                }
+                Err(Error::Discovery(_)) => {}
+                Err(error) => return Err(ScaleError::Api(error.into())),
+            }
+        }
+        let kind = GroupVersionKind::gvk(group, version.as_deref().unwrap_or("v1"), "");
+        Ok(ApiResource::from_gvk_with_plural(&kind, plural))
+    }
+
     /// Reads a scale.
     pub(crate) async fn scale(&self, resource: &ApiResource, namespace: &str, name: &str) -> Result<Scale, ScaleError> {
         self.api(resource, namespace).get_scale(name).await.map_err(|error| ScaleError::Api(error.into()))

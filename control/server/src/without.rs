@@ -41,9 +41,12 @@ impl FromStr for Without {
                 "dns" => without.dns = true,
                 "dashboard" => without.dashboard = true,
                 // kube-controller-manager neither approves the serving certificates of nodes nor
-                // revokes any.
+                // revokes any, and scales nothing to zero.
                 "controllers" => without.controllers.extend(Controller::ALL.into_iter().filter(|controller| {
-                    !matches!(controller, Controller::CsrApproving | Controller::IssuedCertificate)
+                    !matches!(
+                        controller,
+                        Controller::CsrApproving | Controller::IssuedCertificate | Controller::ScaleToZero
+                    )
                 })),
                 name => {
                     without.controllers.insert(name.parse()?);
@@ -62,7 +65,7 @@ mod tests {
     fn parts_are_listed_by_name() {
         let all: Without = "scheduler,controllers".parse().unwrap();
         assert_eq!(all.components(), ["kube-scheduler", "kube-controller-manager"]);
-        assert_eq!(all.controllers.len(), Controller::ALL.len() - 2);
+        assert_eq!(all.controllers.len(), Controller::ALL.len() - 3);
         let one: Without = "deployment-controller,dns,dashboard".parse().unwrap();
         assert_eq!(
             one,

@@ -5,14 +5,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::{EndpointConditions, EndpointSlice};
 use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
 use skep_fair::Turn;
 use skep_informer::{Index, Informer};
+use skep_netmodel::sleep::Sleep;
 use skep_netmodel::{ObjectName, Quota};
 use skep_netstream::Backlog;
-use skep_proxy::Ports;
+use skep_proxy::{Input, Ports};
 
 /// The endpoints of one Service in the ingress proxy, in equal shares for its used ports.
 /// Further ones get no requests, and the Service gets an Event.
@@ -51,7 +53,13 @@ pub(crate) struct Endpoints {
     changed: Arc<Mutex<BTreeSet<String>>>,
     /// The slices that a running list has not had yet.
     unlisted: HashSet<(String, String)>,
+    /// The Services that scale to zero, with their wake timeouts. The proxy connects to their
+    /// cluster IPs, where connections wait and count like those of any client (ADR 354).
+    frontends: HashMap<String, (Frontends, u32)>,
 }
+
+/// By the name of the port.
+type Frontends = Vec<(String, SocketAddr)>;
 
 impl Endpoints {
     pub(crate) fn new() -> Self {
@@ -61,7 +69,13 @@ impl Endpoints {
             let services = change.each().flat_map(|slice| service(slice));
             shared.lock().unwrap_or_else(PoisonError::into_inner).extend(services);
         });
-        Self { slices: informer.index("service", service), informer, changed, unlisted: HashSet::new() }
+        Self {
+            slices: informer.index("service", service),
+            informer,
+            changed,
+            unlisted: HashSet::new(),
+            frontends: HashMap::new(),
+        }
     }
 
     pub(crate) fn observe(&mut self, event: Event<Arc<EndpointSlice>>) {
@@ -81,6 +95,29 @@ impl Endpoints {
                 gone.filter_map(|(namespace, name)| slices.get(&namespace, &name)).for_each(|it| slices.forget(&it));
             }
         }
+    }
+
+    /// The result is consistent only at the end of an update.
+    pub(crate) fn observe_service(&mut self, event: &Event<Arc<Service>>) {
+        let mut changed = self.changed.lock().unwrap_or_else(PoisonError::into_inner);
+        let (service, new) = match event {
+            Event::Init => return changed.extend(std::mem::take(&mut self.frontends).into_keys()),
+            Event::Apply(service) | Event::InitApply(service) => (service, frontends(service)),
+            Event::Delete(service) => (service, None),
+            Event::InitDone => return,
+        };
+        let name = format!("{}/{}", service.namespace().unwrap_or_default(), service.name_any());
+        if self.frontends.remove(&name) != new {
+            changed.insert(name.clone());
+        }
+        self.frontends.extend(new.map(|new| (name, new)));
+    }
+
+    /// The change for a Service that scales to zero, with the ports that routes use.
+    pub(crate) fn frontends(&self, service: &str, backends: &Backends) -> Option<Input> {
+        let ((all, wait_s), used) = (self.frontends.get(service)?, backends.users.get(service)?);
+        let ports = all.iter().filter(|(name, _)| used.contains_key(name)).map(|(name, it)| (name.clone(), vec![*it]));
+        Some(Input::Frontends(service.to_owned(), ports.collect(), *wait_s))
     }
 
     /// The Services whose slices have changed since the last call.
@@ -166,6 +203,15 @@ impl Backends {
 pub(crate) fn object_name(service: &str) -> ObjectName {
     let (namespace, name) = service.split_once('/').unwrap_or_default();
     ObjectName::new(namespace, name)
+}
+
+fn frontends(service: &Service) -> Option<(Frontends, u32)> {
+    let (sleep, spec) = (Sleep::of(service)?, service.spec.as_ref()?);
+    let ip: IpAddr = spec.cluster_ip.as_ref()?.parse().ok()?;
+    let ports = spec.ports.iter().flatten();
+    let ports = ports
+        .filter_map(|it| Some((it.name.clone().unwrap_or_default(), SocketAddr::new(ip, it.port.try_into().ok()?))));
+    Some((ports.collect(), sleep.wake_timeout_s))
 }
 
 fn service(slice: &EndpointSlice) -> Vec<String> {

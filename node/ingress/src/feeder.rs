@@ -184,7 +184,10 @@ impl<'a> Feeder<'a> {
                 Item::End(mark) => return Some(mark),
                 Item::Slice(event) => self.endpoints.observe(event),
                 Item::Node(event) => self.addresses.observe(event, addresses::of_node),
-                Item::Service(event) => self.addresses.observe(event, addresses::of_service),
+                Item::Service(event) => {
+                    self.endpoints.observe_service(&event);
+                    self.addresses.observe(event, addresses::of_service);
+                }
                 _ => {}
             }
             tokio::task::consume_budget().await;
@@ -373,7 +376,11 @@ impl Running {
             let object = ObjectReference { api_version, kind, namespace, name, ..Default::default() };
             recorder.event(EventType::Warning, object, "LimitExceeded", message);
         }
-        self.process.apply(Input::Endpoints(service.to_owned(), ports)).await.map(|()| entries)
+        let change = endpoints.frontends(service, &self.backends);
+        self.process
+            .apply(change.unwrap_or_else(|| Input::Endpoints(service.to_owned(), ports)))
+            .await
+            .map(|()| entries)
     }
 }
 

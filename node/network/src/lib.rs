@@ -31,7 +31,6 @@
 mod addon;
 mod announce;
 mod bgp;
-mod census;
 mod conntrack;
 mod directory;
 mod dns;
@@ -57,6 +56,7 @@ mod resources;
 mod routing;
 mod service_health;
 mod services;
+mod sizes;
 mod socket;
 mod stale;
 mod traffic;

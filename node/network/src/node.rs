@@ -20,7 +20,7 @@ use crate::services::ServiceTables;
 use crate::socket::{Socket, socket_path};
 use crate::stale::PodNamespaces;
 use crate::traffic::Accounting;
-use crate::{Options, census, dns, metrics, routing};
+use crate::{Options, dns, metrics, routing, sizes};
 
 const DATAPATH_TIMEOUT: Duration = Duration::from_secs(5);
 const DATAPATH_INTERVAL: Duration = Duration::from_millis(10);
@@ -75,7 +75,7 @@ impl NodeNetwork {
     /// A part does not start. [`NodeNetwork::tear_down`] then removes those that did.
     pub async fn open(&mut self, client: &kube::Client, cgroup: &Path, pods_cgroup: &Path) -> Result<InspectService> {
         self.wireguard = routing::ensure_tunnel_devices(&self.options).await?.map(Arc::new);
-        let sizes = census::map_sizes(client, &self.options.pin_dir()).await;
+        let sizes = sizes::map_sizes(client, &self.options.pin_dir()).await;
         let datapath = Arc::new(self.open_datapath(cgroup, pods_cgroup, sizes)?);
         self.datapath = Some(Arc::clone(&datapath));
         let uplinks =

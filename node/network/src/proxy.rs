@@ -154,7 +154,7 @@ pub fn validate_node_name(name: &str) -> Result<()> {
 /// # Errors
 /// A part does not start.
 pub async fn run_service_proxy(options: ProxyOptions, client: Client, stop: CancellationToken) -> Result<()> {
-    let datapath = Arc::new(options.open(crate::census::map_sizes(&client, &options.pin_dir()).await)?);
+    let datapath = Arc::new(options.open(crate::sizes::map_sizes(&client, &options.pin_dir()).await)?);
     let served = serve(&options, &client, &datapath, &stop.child_token()).await;
     if !options.teardown {
         return served;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
 
 use skep_httproute::Target;
 
@@ -25,18 +26,20 @@ pub(crate) struct Group {
     /// that.
     all: Vec<(u64, SocketAddr)>,
     turn: AtomicUsize,
+    /// The seconds that a connection may wait for the Service to wake.
+    wait_s: u32,
 }
 
-/// The endpoints to try for a request, in order.
+/// The endpoints to try for a request, in order, their number, and their group's `wait_s`.
 #[derive(Clone, Copy)]
-pub(crate) struct Candidates([SocketAddr; TRIES_MAX], usize);
+pub(crate) struct Candidates([SocketAddr; TRIES_MAX], usize, u32);
 
 impl Endpoints {
-    pub(crate) fn set(&self, service: String, ports: Ports) {
+    pub(crate) fn set(&self, service: String, ports: Ports, wait_s: u32) {
         let group = |addresses: Vec<SocketAddr>| {
             let mut all: Vec<_> = addresses.into_iter().map(|address| (cookie(&service, address), address)).collect();
             all.sort_unstable();
-            Arc::new(Group { all, turn: AtomicUsize::new(0) })
+            Arc::new(Group { all, turn: AtomicUsize::new(0), wait_s })
         };
         let ports: Vec<_> = ports.into_iter().map(|(name, addresses)| (name, group(addresses))).collect();
         let mut services = self.0.write().unwrap_or_else(PoisonError::into_inner);
@@ -95,7 +98,15 @@ impl Group {
     pub(crate) fn next(&self, first: Option<usize>) -> Candidates {
         let first = first.unwrap_or_else(|| self.turn.fetch_add(1, Ordering::Relaxed));
         let (before, after) = self.all.split_at(first.checked_rem(self.all.len()).unwrap_or(0));
-        after.iter().chain(before).map(|(_, address)| *address).collect()
+        let Candidates(addresses, len, _) = after.iter().chain(before).map(|(_, address)| *address).collect();
+        Candidates(addresses, len, self.wait_s)
+    }
+}
+
+impl Candidates {
+    /// The addition to the connect timeout.
+    pub(crate) fn wait(&self) -> Duration {
+        skep_clock::seconds(self.2)
     }
 }
 
@@ -103,7 +114,7 @@ impl FromIterator<SocketAddr> for Candidates {
     fn from_iter<I: IntoIterator<Item = SocketAddr>>(all: I) -> Self {
         let mut addresses = [SocketAddr::from(([0; 4], 0)); TRIES_MAX];
         let len = addresses.iter_mut().zip(all).map(|(slot, address)| *slot = address).count();
-        Self(addresses, len)
+        Self(addresses, len, 0)
     }
 }
 

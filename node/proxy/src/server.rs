@@ -121,7 +121,10 @@ impl Server {
             match message {
                 Message::Change(Input::Part(name, Some(part))) => self.set_aside = self.insert(name, *part),
                 Message::Change(Input::Part(name, None)) => self.remove(&name),
-                Message::Change(Input::Endpoints(service, ports)) => self.proxy.endpoints.set(service, ports),
+                Message::Change(Input::Endpoints(service, ports)) => self.proxy.endpoints.set(service, ports, 0),
+                Message::Change(Input::Frontends(service, ports, wait_s)) => {
+                    self.proxy.endpoints.set(service, ports, wait_s);
+                }
                 Message::Change(Input::Address(address, is_used)) => self.proxy.names.set(address, is_used),
                 Message::Flush => respond(&self.set_aside.take()),
                 Message::Take => {

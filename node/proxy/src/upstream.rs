@@ -28,6 +28,7 @@ use tokio_util::either::Either;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::connection::{HEADERS_MAX, STREAM_WINDOW_BYTES};
+use crate::endpoints::Candidates;
 use crate::joined::Joined;
 use crate::raw_query::{RawQuery, Unescaped};
 use crate::state::{State, lock};
@@ -124,10 +125,10 @@ impl Pool {
         &'static self,
         head: &Head,
         mut upload: Upload,
-        endpoints: &[SocketAddr],
+        endpoints: &Candidates,
         dial: &Dial,
     ) -> Result<(Response<Incoming>, Lease), Error> {
-        let (mut left, mut may_reuse, mut was_refused) = (endpoints, true, false);
+        let (mut left, mut may_reuse, mut was_refused) = (&**endpoints, true, false);
         loop {
             let endpoint = *left.first().ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
             let key = Key { endpoint, http2: dial.http2, tls: dial.tls.as_ref().map(|tls| tls.id) };
@@ -137,7 +138,7 @@ impl Pool {
             let is_reused = reused.is_some();
             let connected = match reused {
                 Some(sender) => Ok(sender),
-                None => Box::pin(dial.handshake(endpoint, head)).await,
+                None => Box::pin(dial.handshake(endpoint, endpoints.wait(), head)).await,
             };
             let error = match connected {
                 Ok(mut sender) => match sender.send(dial.request(head, upload.share())?).await {
@@ -262,10 +263,10 @@ impl Dial {
     }
 
     /// Connects to the first endpoint that accepts, for a protocol other than HTTP.
-    pub(crate) async fn connect_any(&self, endpoints: &[SocketAddr]) -> io::Result<(Stream, SocketAddr)> {
+    pub(crate) async fn connect_any(&self, endpoints: &Candidates) -> io::Result<(Stream, SocketAddr)> {
         let mut failure = io::Error::other("the Service has no ready endpoint");
-        for &endpoint in endpoints {
-            match self.connect(endpoint, None).await {
+        for &endpoint in endpoints.iter() {
+            match self.connect(endpoint, endpoints.wait(), None).await {
                 Ok(stream) => return Ok((stream, endpoint)),
                 Err(error) => failure = error,
             }
@@ -273,8 +274,8 @@ impl Dial {
         Err(failure)
     }
 
-    async fn connect(&self, endpoint: SocketAddr, alpn: Option<&[u8]>) -> io::Result<Stream> {
-        let timeout = self.connect_timeout.unwrap_or(CONNECT_TIMEOUT);
+    async fn connect(&self, endpoint: SocketAddr, wait: Duration, alpn: Option<&[u8]>) -> io::Result<Stream> {
+        let timeout = self.connect_timeout.unwrap_or(CONNECT_TIMEOUT).saturating_add(wait);
         let stream = tokio::time::timeout(timeout, TcpStream::connect(endpoint)).await??;
         skep_streaming::prepare(&stream);
         let Some(tls) = &self.tls else { return Ok(Either::Left(Joined(stream))) };
@@ -289,8 +290,8 @@ impl Dial {
     }
 
     /// The connection's task ends when the backend disconnects, or the sender is dropped.
-    async fn handshake(&self, endpoint: SocketAddr, head: &Head) -> Result<Sender, Error> {
-        let stream = self.connect(endpoint, Some(if self.http2 { b"h2" } else { b"http/1.1" })).await?;
+    async fn handshake(&self, endpoint: SocketAddr, wait: Duration, head: &Head) -> Result<Sender, Error> {
+        let stream = self.connect(endpoint, wait, Some(if self.http2 { b"h2" } else { b"http/1.1" })).await?;
         let stream = TokioIo::new(Unescaped::new(stream, head, self.raw_query.as_ref()));
         if !self.http2 {
             let handshake = http1::Builder::new()

@@ -61,7 +61,11 @@ impl RequestInfo {
         let subresource = self.subresource.as_deref().unwrap_or_default();
         // A name with a port may lead to another server of the node.
         let is_agent = self.resource == "nodes" && self.name.as_ref().is_some_and(|name| !name.contains(':'));
-        if subresource == "proxy" && is_agent && self.tail.starts_with("/volumes/") { "volumes" } else { subresource }
+        match subresource {
+            "proxy" if is_agent && self.tail.starts_with("/volumes/") => "volumes",
+            "proxy" if is_agent && self.tail == skep_balancing::sleep::ACTIVITY_PATH => "activity",
+            _ => subresource,
+        }
     }
 }
 
@@ -239,6 +243,8 @@ mod tests {
             other => panic!("not a resource: {other:?}"),
         };
         assert_eq!(permission("/api/v1/nodes/a/proxy/volumes/d/v"), "volumes");
+        assert_eq!(permission("/api/v1/nodes/a/proxy/skep/net/activity"), "activity");
+        assert_eq!(permission("/api/v1/nodes/a/proxy/skep/net/activity/../../../run"), "proxy");
         for path in ["nodes/a/proxy/exec/volumes/x", "nodes/a:80/proxy/volumes/d/v", "nodes/a/proxy//volumes/d/v"] {
             assert_eq!(permission(&format!("/api/v1/{path}")), "proxy", "{path}");
         }

@@ -18,9 +18,7 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 
 pub(crate) async fn run(context: Context) {
     let slices: Objects<EndpointSlice> = Objects::namespaced(&context.informers);
-    let of_service = slices
-        .informer()
-        .index("service", |slice| service_of(slice, CONTROLLER).iter().map(ObjectKey::to_string).collect());
+    let of_service = by_service(&slices);
     let controller = Controller {
         selection: Selection::new(&context.informers),
         slices,
@@ -31,6 +29,11 @@ pub(crate) async fn run(context: Context) {
     let queue = context.queue::<Controller>("endpointslice");
     watch(&controller, &queue);
     context.run(controller, queue).await;
+}
+
+/// The slices of this controller, by `namespace/name` of their Service.
+pub(crate) fn by_service(slices: &Objects<EndpointSlice>) -> Index<EndpointSlice> {
+    slices.informer().index("service", |slice| service_of(slice, CONTROLLER).iter().map(ObjectKey::to_string).collect())
 }
 
 struct Controller {

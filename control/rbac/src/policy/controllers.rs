@@ -34,6 +34,8 @@ pub(super) fn roles() -> Vec<ClusterRole> {
     all.push(rule(&["create", "delete", "update"], &["skep.io"], &["issuedcertificates"]));
     // Nodes create and delete local volumes for the controller.
     all.push(rule(&["delete", "update"], &[CORE], &["nodes/volumes"]));
+    // Nodes say which Services are idle (ADR 354).
+    all.push(rule(&["create"], &[CORE], &["nodes/activity"]));
     // Gateways and Ingresses (ADR 325), and the finalizers of Services in a cloud (ADR 281).
     let gateway_statuses = [
         "backendtlspolicies/status",
