@@ -58,7 +58,7 @@ pub use encryption::{
 pub use host_port::{HostPort, HostPorts};
 pub use identity::{ANY_POD, ANYONE, NODE};
 pub use maglev::{maglev_size, maglev_table};
-pub use model::{Change, Model, Outcome};
+pub use model::{Change, Edit, Model, Outcome};
 pub use name::{ObjectName, PortName};
 pub use node::{NodeSpec, Nodes};
 pub use observed::{Connection, Observed, Owner, dns_server_pod};

@@ -1,8 +1,9 @@
 //! The desired service tables of one node, updated by single changes.
 
+mod edit;
 mod tiers;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,13 +12,15 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+pub use self::edit::Edit;
+use self::edit::Summary;
 use self::tiers::{Surroundings, Tiering};
 use crate::claims::{Claims, HOST_PORT_CREATED_S};
 use crate::host_port::{self, HostPorts};
 use crate::service::{Decoded, Port, decode_service, is_own};
 use crate::slice::{Slice, decode_slice, service_of};
 use crate::spec::{Backend, BackendState, Frontend, FrontendAddress, HealthCheck, Scope, ServiceSpec, table_size};
-use crate::traffic::{Locality, NodeIdentity, Policy, select};
+use crate::traffic::{Hints, Locality, NodeIdentity, Policy};
 use crate::{Cause, ObjectName, PortName, Problem, Quota};
 
 /// Table entries for the Services of one namespace on a node. A frontend or a source range of a
@@ -44,12 +47,14 @@ const MAGLEV_SLOTS: usize = 4;
 #[derive(Debug)]
 pub struct Model {
     node: NodeIdentity,
-    services: BTreeMap<ObjectName, Decoded>,
+    services: HashMap<ObjectName, Decoded>,
     /// By Service; sorted by the slice's name.
-    slices: BTreeMap<ObjectName, Vec<(String, Slice)>>,
+    slices: HashMap<ObjectName, Vec<(String, Slice)>>,
     /// The Service of each slice. The label may change.
-    slice_service: BTreeMap<ObjectName, ObjectName>,
-    specs: BTreeMap<PortName, Arc<ServiceSpec>>,
+    slice_service: HashMap<ObjectName, ObjectName>,
+    /// By owner; sorted by name, and never empty.
+    specs: HashMap<ObjectName, Vec<Arc<ServiceSpec>>>,
+    summaries: HashMap<ObjectName, Summary>,
     health: BTreeMap<ObjectName, HealthCheck>,
     /// Addresses of endpoints on this node, and the number of slices that have each.
     local: BTreeMap<IpAddr, usize>,
@@ -81,6 +86,8 @@ pub enum Change {
 pub struct Outcome {
     /// Service ports that changed, sorted by name.
     pub changes: Vec<Change>,
+    /// For some of the changes, the backends that differ.
+    pub edits: Vec<Edit>,
     /// Services whose health check for load balancers changed; `None` if there is no check any
     /// more.
     pub health: Vec<(ObjectName, Option<HealthCheck>)>,
@@ -99,10 +106,11 @@ impl Model {
     pub fn new(node: NodeIdentity) -> Self {
         Self {
             node,
-            services: BTreeMap::new(),
-            slices: BTreeMap::new(),
-            slice_service: BTreeMap::new(),
-            specs: BTreeMap::new(),
+            services: HashMap::new(),
+            slices: HashMap::new(),
+            slice_service: HashMap::new(),
+            specs: HashMap::new(),
+            summaries: HashMap::new(),
             health: BTreeMap::new(),
             local: BTreeMap::new(),
             host_ports: BTreeMap::new(),
@@ -118,7 +126,9 @@ impl Model {
 
     /// All service ports of the node, by name.
     pub fn specs(&self) -> impl Iterator<Item = &Arc<ServiceSpec>> {
-        self.specs.values()
+        let mut owners = Vec::from_iter(&self.specs);
+        owners.sort_unstable_by_key(|(owner, _)| *owner);
+        owners.into_iter().flat_map(|(_, specs)| specs)
     }
 
     /// The addresses of endpoints on this node.
@@ -173,10 +183,11 @@ impl Model {
             // Most Services have one slice, and there are many Services.
             slices.reserve_exact(1);
             slices.insert(at, (name.name.clone(), decoded));
+            self.remember_slice(&service, &name.name, Slice::default());
             self.slice_service.insert(name, service.clone());
             touched.insert(service);
         }
-        touched.iter().for_each(|service| outcome.extend(self.refresh(service)));
+        touched.iter().for_each(|service| outcome.extend(self.refresh_slices(service)));
         touched.iter().for_each(|service| outcome.extend(self.refresh_backed(service)));
         outcome
     }
@@ -185,7 +196,7 @@ impl Model {
     pub fn remove_slice(&mut self, namespace: &str, name: &str) -> Outcome {
         let mut outcome = Outcome::default();
         if let Some(service) = self.unlink_slice(&ObjectName::new(namespace, name), &mut outcome.local) {
-            outcome.extend(self.refresh(&service));
+            outcome.extend(self.refresh_slices(&service));
             outcome.extend(self.refresh_backed(&service));
         }
         outcome
@@ -285,11 +296,14 @@ impl Model {
     fn unlink_slice(&mut self, name: &ObjectName, local: &mut Vec<(IpAddr, bool)>) -> Option<ObjectName> {
         let service = self.slice_service.remove(name)?;
         if let Some(slices) = self.slices.get_mut(&service) {
-            let former = slices.iter().position(|(held, _)| *held == name.name).map(|at| slices.remove(at));
+            let former = slices.binary_search_by(|(held, _)| held.cmp(&name.name)).map(|at| slices.remove(at));
             if slices.is_empty() {
                 self.slices.remove(&service);
             }
-            former.iter().for_each(|(_, former)| self.remove_local(former, local));
+            if let Ok((name, former)) = former {
+                self.remove_local(&former, local);
+                self.remember_slice(&service, &name, former);
+            }
         }
         Some(service)
     }
@@ -316,12 +330,24 @@ impl Model {
         }
     }
 
-    /// Marks the specs of a Service as out of date, and computes them unless that is deferred.
+    /// Follows any change of a Service.
     fn refresh(&mut self, service: &ObjectName) -> Outcome {
-        let is_new = self.deferred.insert(service.clone());
+        self.summaries.remove(service);
+        self.invalidate(service)
+    }
+
+    /// Follows a change of a Service's slices alone.
+    fn refresh_slices(&mut self, service: &ObjectName) -> Outcome {
+        let is_known = self.services.contains_key(service) || self.is_deferred(service);
+        if is_known { self.invalidate(service) } else { Outcome::default() }
+    }
+
+    /// Computes the specs of a Service, or marks them as out of date if that is deferred.
+    fn invalidate(&mut self, service: &ObjectName) -> Outcome {
         if !self.is_deferring {
             return self.refresh_specs(service);
         }
+        let is_new = self.deferred.insert(service.clone());
         if is_new {
             let held: Vec<_> = self.allocated(service).map(|key| (key, service.clone())).collect();
             self.outdated.extend(held);
@@ -331,7 +357,7 @@ impl Model {
 
     /// The cluster IPs, with port 0, and the node ports that a Service is served at.
     fn allocated<'a>(&'a self, service: &'a ObjectName) -> impl Iterator<Item = (FrontendAddress, u16)> {
-        let frontends = specs_by(&self.specs, service).flat_map(|(_, spec)| &spec.frontends);
+        let frontends = self.specs.get(service).into_iter().flatten().flat_map(|spec| &spec.frontends);
         let keys = frontends.filter_map(|frontend| match frontend.address {
             FrontendAddress::Ip(_) => Some((frontend.address, 0)),
             FrontendAddress::Node => Some((frontend.address, frontend.port)),
@@ -342,7 +368,7 @@ impl Model {
 
     /// Takes the deferred Services that hold one of a Service's cluster IPs or node ports.
     fn take_outdated(&mut self, service: &ObjectName) -> Vec<ObjectName> {
-        let keys: Vec<_> = self.allocated(service).take_while(|_| !self.outdated.is_empty()).collect();
+        let keys = if self.outdated.is_empty() { Vec::new() } else { self.allocated(service).collect() };
         keys.iter().filter_map(|key| self.outdated.remove(key)).filter(|other| other != service).collect()
     }
 
@@ -361,11 +387,17 @@ impl Model {
     /// by it. No two specs have the same frontend afterwards, even if Services are deferred.
     fn refresh_specs(&mut self, owner: &ObjectName) -> Outcome {
         let (mut all, mut owners) = (Outcome::default(), BTreeSet::from([owner.clone()]));
+        // Only for the first owner. For the others, more than their slices has changed.
+        let mut summary = self.summaries.remove(owner);
         while let Some(owner) = owners.pop_first() {
             if self.deferred.remove(&owner) {
                 owners.extend(self.take_outdated(&owner));
             }
             owners.extend(self.admit(&owner, &mut all));
+            if let Some(edited) = summary.take().and_then(|summary| self.edit(&owner, summary)) {
+                all.extend(edited);
+                continue;
+            }
             let (mut next, created_s) = match host_port::pod_of(&owner) {
                 Some(pod) => {
                     let specs = |ports| host_port::specs_of(&pod, ports, &self.node.addresses, &mut all.problems);
@@ -373,11 +405,15 @@ impl Model {
                 }
                 None => (self.service_specs(&owner, &mut all), self.services.get(&owner).map_or(0, |it| it.created_s)),
             };
-            let held = specs_by(&self.specs, &owner).map(|(_, spec)| &**spec);
+            let held = self.specs.get(&owner).into_iter().flatten().map(|spec| &**spec);
             owners.extend(self.claims.set((&owner, created_s), held, next.values()));
             all.problems.extend(self.remove_taken(&owner, &mut next));
             all.changes.extend(self.replace_specs(&owner, next));
             owners.extend(self.take_outdated(&owner));
+            match self.summarize(&owner) {
+                Some(summary) => self.summaries.insert(owner, summary),
+                None => self.summaries.remove(&owner),
+            };
         }
         all
     }
@@ -428,20 +464,18 @@ impl Model {
 
     /// Sets all specs of an owner, and returns the changes.
     fn replace_specs(&mut self, owner: &ObjectName, next: BTreeMap<PortName, ServiceSpec>) -> Vec<Change> {
-        let held = specs_by(&self.specs, owner);
-        let gone: Vec<PortName> = held.map(|(name, _)| name).filter(|name| !next.contains_key(name)).cloned().collect();
-        let mut changes = Vec::new();
-        for name in gone {
-            self.specs.remove(&name);
-            changes.push(Change::Remove(name));
-        }
+        let held = self.specs.remove(owner).unwrap_or_default();
+        let gone = held.iter().filter(|spec| !next.contains_key(&spec.name));
+        let mut changes: Vec<Change> = gone.map(|spec| Change::Remove(spec.name.clone())).collect();
+        let mut specs = Vec::with_capacity(next.len());
         for (name, spec) in next {
-            if self.specs.get(&name).is_some_and(|held| **held == spec) {
-                continue;
-            }
-            let spec = Arc::new(spec);
-            self.specs.insert(name, Arc::clone(&spec));
-            changes.push(Change::Set(spec));
+            let same = held.binary_search_by(|held| held.name.cmp(&name)).ok().filter(|at| *held[*at] == spec);
+            let spec = same.map_or_else(|| Arc::new(spec), |at| Arc::clone(&held[at]));
+            changes.extend(same.is_none().then(|| Change::Set(Arc::clone(&spec))));
+            specs.push(spec);
+        }
+        if !specs.is_empty() {
+            self.specs.insert(owner.clone(), specs);
         }
         changes
     }
@@ -451,6 +485,7 @@ impl Outcome {
     /// Adds the effects of another change.
     pub fn extend(&mut self, other: Self) {
         self.changes.extend(other.changes);
+        self.edits.extend(other.edits);
         self.health.extend(other.health);
         self.local.extend(other.local);
         self.problems.extend(other.problems);
@@ -481,14 +516,6 @@ impl fmt::Display for Change {
             }
         }
     }
-}
-
-fn specs_by<'a>(
-    specs: &'a BTreeMap<PortName, Arc<ServiceSpec>>,
-    owner: &'a ObjectName,
-) -> impl Iterator<Item = (&'a PortName, &'a Arc<ServiceSpec>)> {
-    let first = PortName { service: owner.clone(), port: String::new(), external: false, v6: false };
-    specs.range(first..).take_while(move |(name, _)| name.service == *owner)
 }
 
 /// The entries of a Service. Counting stops soon after its limit.
@@ -541,7 +568,7 @@ fn specs_of(service: &Decoded, port: &Port, slices: &[(String, Slice)], around: 
     let best = backends_of(port, slices);
     let spec = |external: bool, policy: Policy, mut frontends: Vec<Frontend>| {
         frontends.shrink_to_fit();
-        let mut backends = select(policy, best.iter().copied());
+        let mut backends = Hints::of(best.iter().copied()).select(policy, best.iter().copied());
         backends.sort_unstable();
         backends.shrink_to_fit();
         let mut spec = ServiceSpec {
@@ -578,8 +605,8 @@ fn specs_of(service: &Decoded, port: &Port, slices: &[(String, Slice)], around: 
 }
 
 /// Names in `held` that are not listed.
-fn missing<'a>(held: impl Iterator<Item = &'a ObjectName>, listed: &[ObjectName]) -> Vec<ObjectName> {
-    let listed: BTreeSet<&ObjectName> = listed.iter().collect();
+fn missing<'a>(held: impl Iterator<Item = &'a ObjectName>, listed: &[ObjectName]) -> BTreeSet<ObjectName> {
+    let listed: HashSet<&ObjectName> = listed.iter().collect();
     held.filter(|name| !listed.contains(name)).cloned().collect()
 }
 

@@ -44,6 +44,11 @@ impl Slice {
         self.local.iter().copied()
     }
 
+    /// Addresses of all its endpoints.
+    pub(crate) fn addresses(&self) -> impl ExactSizeIterator<Item = IpAddr> + '_ {
+        self.endpoints.iter().map(|(_, address, _)| *address)
+    }
+
     /// Compares the hints with the node's zone. Returns whether there are any.
     pub(crate) fn set_zone(&mut self, zone: Option<&String>) -> bool {
         for (at, zones) in &self.zones {

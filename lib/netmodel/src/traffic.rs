@@ -67,29 +67,54 @@ impl Locality {
     }
 }
 
-/// The backends that a traffic policy allows. Hints are used only if every active backend has them
-/// and at least one names this zone or node. So incomplete hints never leave a client without
-/// backends.
-pub(crate) fn select(policy: Policy, candidates: impl Iterator<Item = (Backend, Locality)> + Clone) -> Vec<Backend> {
-    let active =
-        candidates.clone().filter(|(backend, _)| backend.state == BackendState::Active).map(|(_, place)| place);
-    let hint = |pick: fn(&Locality) -> Option<bool>| {
-        let mut hints = active.clone().map(|place| pick(&place));
-        hints.clone().all(|hint| hint.is_some()) && hints.any(|hint| hint == Some(true))
-    };
-    let hinted: Option<fn(&Locality) -> Option<bool>> = if policy == Policy::Local {
-        None
-    } else if hint(|locality| locality.node) {
-        Some(|locality| locality.node)
-    } else if hint(|locality| locality.zone) {
-        Some(|locality| locality.zone)
-    } else {
-        None
-    };
-    let keep = |backend: &Backend, locality: &Locality| match (policy, hinted) {
-        (Policy::Local, _) => locality.local,
-        (Policy::Cluster, Some(pick)) => backend.state != BackendState::Active || pick(locality) == Some(true),
-        (Policy::Cluster, None) => true,
-    };
-    candidates.filter(|(backend, locality)| keep(backend, locality)).map(|(backend, _)| backend).collect()
+/// Counts the backends of a port, and the hints of the active ones for nodes and for zones.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Hints {
+    backends: usize,
+    missing: [usize; 2],
+    matching: [usize; 2],
+}
+
+impl Hints {
+    pub(crate) fn of(candidates: impl Iterator<Item = (Backend, Locality)>) -> Self {
+        let mut all = Self::default();
+        for (backend, place) in candidates {
+            all.backends += 1;
+            if backend.state == BackendState::Active {
+                for (level, hint) in [place.node, place.zone].into_iter().enumerate() {
+                    all.missing[level] += usize::from(hint.is_none());
+                    all.matching[level] += usize::from(hint == Some(true));
+                }
+            }
+        }
+        all
+    }
+
+    /// Replaces some of the backends. Returns `false` if that changes which hints are used, or
+    /// whether the port has any backend.
+    pub(crate) fn replace(&mut self, [removed, added]: [Self; 2]) -> bool {
+        let before = (self.level(), self.backends == 0);
+        self.backends = self.backends + added.backends - removed.backends;
+        self.missing = [0, 1].map(|level: usize| self.missing[level] + added.missing[level] - removed.missing[level]);
+        self.matching =
+            [0, 1].map(|level: usize| self.matching[level] + added.matching[level] - removed.matching[level]);
+        before == (self.level(), self.backends == 0)
+    }
+
+    /// The candidates that a traffic policy and the hints allow.
+    pub(crate) fn select(&self, policy: Policy, candidates: impl Iterator<Item = (Backend, Locality)>) -> Vec<Backend> {
+        let level = self.level();
+        let is_kept = |(backend, place): &(Backend, Locality)| match (policy, level) {
+            (Policy::Local, _) => place.local,
+            (_, Some(level)) if backend.state == BackendState::Active => [place.node, place.zone][level] == Some(true),
+            _ => true,
+        };
+        candidates.filter(is_kept).map(|(backend, _)| backend).collect()
+    }
+
+    /// Hints are used only if every active backend has them and at least one names this node or
+    /// zone. So incomplete hints never leave a client without backends.
+    fn level(&self) -> Option<usize> {
+        (0..2).find(|&level| self.missing[level] == 0 && self.matching[level] > 0)
+    }
 }

@@ -138,7 +138,9 @@ impl Reader {
 /// The events of a batch, with their kinds. Entries are decoded on demand, because all objects of a
 /// list would dominate the daemon's memory.
 fn steps(batch: Batch, kinds: Vec<Kind>) -> impl Iterator<Item = (i32, Event<Entry>)> + Send {
-    let Batch { is_list, applied, deleted, revision, .. } = batch;
+    let Batch { is_list, mut applied, deleted, revision, .. } = batch;
+    // In a list, Services come after their slices, so that each is computed only once.
+    applied.sort_by_key(|(kind, _)| is_list && *kind == i32::from(Kind::Service));
     let listed: Vec<i32> = kinds.into_iter().filter(|_| is_list).map(i32::from).collect();
     let apply = if is_list { Event::InitApply } else { Event::Apply };
     let applied = applied.into_iter().filter_map(move |(kind, entry)| Some((kind, apply(Entry::decode(entry).ok()?))));

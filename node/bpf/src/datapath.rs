@@ -29,12 +29,13 @@ use skep_abi::{
     CONFIG_METERED, CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, CONNTRACK, Config, CtRow, EP_EGRESS, EP_INGRESS, Ip,
     MAGLEV, MaglevRow, NAME_SERVICE, NAMES, Name, NameKey, OVERLAY_VNI, PROTO_UDP, WRITES,
 };
-use skep_netmodel::{Change, RemoteSpec, ServiceSpec};
+use skep_netmodel::{Change, Edit, RemoteSpec, ServiceSpec};
 use skep_tables::{Difference, Full, Limits, Plan, Tables};
 
 use crate::error::Context as _;
 use crate::inspect::Inspector;
 use crate::kernel::clsact::Clsact;
+use crate::kernel::grace::GracePeriods;
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::{probe, sys};
 use crate::loader::load::Programs;
@@ -79,6 +80,8 @@ pub(crate) struct State {
     /// The link of the program that traces the kernel's drops.
     tracer: Option<OwnedFd>,
     tables: Tables,
+    /// For the edits of `tables`.
+    grace: GracePeriods,
     rows: MappedRows<Backend>,
     maglev: MappedRows<MaglevRow>,
     pub(crate) config: Config,
@@ -165,7 +168,15 @@ impl Datapath {
     /// A map is full and cannot grow; then nothing has changed. Or a write fails; then services may
     /// be in their old or new state, and the changes can be applied again.
     pub fn apply_services(&self, changes: &[Change]) -> Result<Applied, Error> {
-        self.apply_plan(|tables| tables.plan_changes(changes))
+        self.edit_services(changes, &[])
+    }
+
+    /// Applies changes of services, with fewer writes for those that `edits` describe.
+    ///
+    /// # Errors
+    /// As for [`Datapath::apply_services`].
+    pub fn edit_services(&self, changes: &[Change], edits: &[Edit]) -> Result<Applied, Error> {
+        self.apply_plan(|state| state.tables.plan_edits(changes, edits, state.grace.settled()))
     }
 
     /// Replaces all services in the kernel with these.
@@ -174,7 +185,7 @@ impl Datapath {
     /// As for [`Datapath::apply_services`].
     pub fn sync_services<'a>(&self, specs: impl IntoIterator<Item = &'a ServiceSpec>) -> Result<Applied, Error> {
         let specs: Vec<&ServiceSpec> = specs.into_iter().collect();
-        let applied = self.apply_plan(|tables| tables.plan_full(specs.iter().copied()))?;
+        let applied = self.apply_plan(|state| state.tables.plan_full(specs.iter().copied()))?;
         self.complete(TableSet::Services)?;
         Ok(applied)
     }
@@ -389,13 +400,13 @@ impl Datapath {
         Ok(())
     }
 
-    fn apply_plan(&self, plan: impl Fn(&mut Tables) -> Result<Plan, Full>) -> Result<Applied, Error> {
+    fn apply_plan(&self, plan: impl Fn(&mut State) -> Result<Plan, Full>) -> Result<Applied, Error> {
         let start = Instant::now();
         let plan = self.with_growth(|state, inspector| {
-            let plan = match plan(&mut state.tables) {
+            let plan = match plan(state) {
                 Err(_) if state.tables.retired_rows() > 0 => {
                     reclaim(&mut state.tables)?;
-                    plan(&mut state.tables)?
+                    plan(state)?
                 }
                 planned => planned?,
             };
@@ -403,6 +414,7 @@ impl Datapath {
                 state.reload(&self.pins, inspector)?;
                 return Err(error);
             }
+            state.grace.written(state.tables.edits());
             let removed =
                 |&Backend { service, addr, port, proto, .. }: &Backend| RemovedBackend { service, addr, port, proto };
             state.removed_backends.extend(plan.removed_backends.iter().map(removed));
@@ -517,6 +529,7 @@ impl State {
             migration: None,
             tracer: None,
             tables,
+            grace: GracePeriods::default(),
             rows,
             maglev,
             config,
@@ -532,7 +545,7 @@ impl State {
     /// Rereads the tables from the kernel, and keeps all other state.
     fn reload(&mut self, pins: &Pins, inspector: &Inspector) -> Result<(), Error> {
         let fresh = Self::restore(pins, inspector, Arc::clone(&self.programs), self.config)?;
-        (self.tables, self.rows, self.maglev) = (fresh.tables, fresh.rows, fresh.maglev);
+        (self.tables, self.grace, self.rows, self.maglev) = (fresh.tables, fresh.grace, fresh.rows, fresh.maglev);
         Ok(())
     }
 }

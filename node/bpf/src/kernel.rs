@@ -4,6 +4,7 @@ pub(crate) mod btf;
 pub(crate) mod clock;
 pub(crate) mod clsact;
 pub(crate) mod drop_reasons;
+pub(crate) mod grace;
 pub(crate) mod mapped;
 pub(crate) mod netfilter;
 pub(crate) mod netlink;

@@ -11,7 +11,7 @@
 //! * a plan is complete or fails: if a table is too small, the plan fails before anything is
 //!   written ([`Full`]);
 //! * [`Tables::restore`] from the kernel's tables gives the planned state, so that a restart
-//!   changes nothing.
+//!   changes nothing but the order of [edited](Tables::plan_edits) lists.
 
 #![forbid(unsafe_code)]
 

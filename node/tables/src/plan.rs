@@ -12,8 +12,8 @@ use crate::Range;
 pub struct Plan {
     /// Names of new services, by id.
     pub names: Vec<(u32, String)>,
-    /// Backends: the first row of each list, and the list. No program reads them before the
-    /// services are written.
+    /// Backends: the first row of each list or part of one, and its rows. No program reads them
+    /// before the services are written.
     pub rows: Vec<(u32, Arc<[Backend]>)>,
     /// Maglev tables: the first row of each, and the table.
     pub tables: Vec<(u32, Vec<MaglevRow>)>,

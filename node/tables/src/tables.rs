@@ -1,5 +1,7 @@
 //! The state of the service tables, and plans that change it.
 
+mod edit;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
@@ -45,6 +47,7 @@ pub struct Tables {
     /// Ranges of the Maglev tables.
     pub(crate) maglevs: Ranges,
     pub(crate) ids: Ids,
+    lists: edit::Lists,
     also_full: Vec<Full>,
 }
 
@@ -99,6 +102,7 @@ impl Tables {
             also_full: Vec::new(),
             ranges: Ranges::new(limits.rows),
             maglevs: Ranges::new(limits.maglev),
+            lists: edit::Lists::default(),
             ids: Ids::default(),
         }
     }
@@ -154,11 +158,12 @@ impl Tables {
 
     /// Number of retired rows.
     pub fn retired_rows(&self) -> u32 {
-        self.ranges.retired_rows() + self.maglevs.retired_rows()
+        self.ranges.retired_rows() + self.maglevs.retired_rows() + self.lists.spare_rows()
     }
 
     /// A grace period has passed since the last plan was applied.
     pub fn grace_passed(&mut self) {
+        self.lists.retire_spares(&mut self.ranges);
         self.ranges.grace_passed();
         self.maglevs.grace_passed();
     }
@@ -172,6 +177,7 @@ impl Tables {
         let mut plan = Plan::default();
         let mut orphans = Vec::new();
         for name in removed {
+            self.end_edits(&name);
             let Some(held) = self.services.remove(&name) else { continue };
             self.retire(&held, &mut plan);
             let reset = held.frontends.values().any(|frontend| frontend.flags & SVC_RESET != 0);
@@ -211,6 +217,7 @@ impl Tables {
             let whole = keys(spec).filter_map(|(key, flags)| wildcard(&key, flags));
             new_frontends.extend(whole.filter(|key| !self.addresses.has(key)));
             new_sources += spec.sources.len();
+            self.end_edits(&name);
             let held = self.services.get(&name);
             let id = held.map_or_else(|| self.ids.allocate(), |held| held.id);
             let rows = encode_rows(spec, id);
@@ -350,12 +357,16 @@ impl Ids {
     }
 }
 
-/// Backends that are no longer listed and whose sockets must not stay. UDP sockets always move, and
-/// TCP connections end if the Service asks for it.
+/// Backends that are no longer listed and whose sockets must not stay.
 fn removed_backends(former: &ServiceEntry, next: &[Backend], reset: bool) -> Vec<Backend> {
     let stays: HashSet<(Ip, Be16)> = next.iter().map(|row| (row.addr, row.port)).collect();
-    let end = former.rows.iter().filter(|row| (reset && row.proto == PROTO_TCP) || row.proto == PROTO_UDP);
+    let end = former.rows.iter().filter(|row| is_swept(row, reset));
     end.filter(|row| !stays.contains(&(row.addr, row.port))).copied().collect()
+}
+
+/// When a backend is removed, UDP sockets move, and TCP connections end if the Service asks for it.
+fn is_swept(row: &Backend, reset: bool) -> bool {
+    (reset && row.proto == PROTO_TCP) || row.proto == PROTO_UDP
 }
 
 /// Keys and flags of a service's entries in `SVC`.
@@ -390,13 +401,14 @@ fn source(service: u32, range: &IpNet) -> SourcePrefix {
 }
 
 fn encode_rows(spec: &ServiceSpec, service: u32) -> Arc<[Backend]> {
+    spec.backends.iter().map(|backend| encode_row(spec, service, backend)).collect()
+}
+
+fn encode_row(spec: &ServiceSpec, service: u32, backend: &skep_netmodel::Backend) -> Backend {
     let proto = proto_of(spec.protocol);
-    let rows = spec.backends.iter().map(|backend| {
-        let (addr, port, flags) = (backend.address.into(), Be16::new(backend.port), state_flag(backend.state));
-        let flags = flags | tier_bits(backend.tier);
-        Backend { addr, port, proto, flags, service, weight: backend.weight, pad: [0; 6] }
-    });
-    rows.collect()
+    let (addr, port, flags) = (backend.address.into(), Be16::new(backend.port), state_flag(backend.state));
+    let flags = flags | tier_bits(backend.tier);
+    Backend { addr, port, proto, flags, service, weight: backend.weight, pad: [0; 6] }
 }
 
 fn proto_of(protocol: Protocol) -> u8 {

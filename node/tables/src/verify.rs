@@ -15,7 +15,7 @@ const WHOLE: &str = "rejects unknown ports";
 /// Text of an address of the node.
 const OWN: &str = "the node's own";
 
-/// All addresses of services whose backends differ, or are in another order.
+/// All addresses of services whose backends differ.
 pub fn verify_services<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, held: &Dump) -> Vec<Difference> {
     let mut wanted: BTreeMap<String, String> = BTreeMap::new();
     for spec in specs {
@@ -24,12 +24,12 @@ pub fn verify_services<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, hel
             let address = frontend.address.ip().unwrap_or(any);
             let scope = if frontend.scope == Scope::Internal { "internal" } else { "external" };
             let key = format!("{address} {}/{} {scope}", frontend.port, spec.protocol);
-            let list: Vec<String> = spec.backends.iter().map(Backend::to_string).collect();
+            let list = list(spec.backends.iter().map(|backend| (*backend, "")).collect(), slots);
             let closed = matches!(frontend.address, FrontendAddress::Balancer(_));
             let mut sources: Vec<String> = spec.sources.iter().filter(|_| closed).map(ToString::to_string).collect();
             sources.sort_unstable();
             let rest = format!("{}{}{}", only_from(&sources), with(spec.options.algorithm), by_table(slots, true));
-            wanted.insert(key, format!("{} to [{}]{rest}", spec.name, list.join(", ")));
+            wanted.insert(key, format!("{} to [{list}]{rest}", spec.name));
             let wildcard = if frontend.address.is_internal() { SvcKey::address } else { SvcKey::external_address };
             wanted.extend(frontend.address.ip().map(|ip| (wildcard(ip.into()).show(), WHOLE.to_owned())));
         }
@@ -67,6 +67,14 @@ pub fn verify_node_addresses(wanted: &[IpAddr], held: &[IpAddr]) -> Vec<Differen
     missing.chain(stale).collect()
 }
 
+/// Backends with remarks. Without a table, the order of those in one state does not matter.
+fn list(mut backends: Vec<(Backend, &str)>, slots: u32) -> String {
+    if slots == 0 {
+        backends.chunk_by_mut(|a, b| a.0.state == b.0.state).for_each(<[_]>::sort_unstable);
+    }
+    Vec::from_iter(backends.iter().map(|(backend, remark)| format!("{backend}{remark}"))).join(", ")
+}
+
 fn only_from(sources: &[String]) -> String {
     if sources.is_empty() { String::new() } else { format!(" only from {}", sources.join(", ")) }
 }
@@ -84,20 +92,17 @@ fn with(algorithm: Algorithm) -> String {
 }
 
 fn row(row: &ServiceRow) -> (String, String) {
-    let list: Vec<String> = row
-        .backends
-        .iter()
-        .map(|one| {
-            // A row of another service is a difference, even with the same address.
-            let strange = if one.service_id == row.id { "" } else { " of another service" };
-            format!(
-                "{}{strange}",
-                Backend { state: one.state, address: one.address, port: one.port, weight: one.weight, tier: one.tier }
-            )
-        })
-        .collect();
+    let backends = row.backends.iter().map(|one| {
+        // A row of another service is a difference, even with the same address.
+        let strange = if one.service_id == row.id { "" } else { " of another service" };
+        (
+            Backend { state: one.state, address: one.address, port: one.port, weight: one.weight, tier: one.tier },
+            strange,
+        )
+    });
+    let list = list(backends.collect(), row.maglev_slots);
     let key = format!("{} {}/{} {}", row.address, row.port, row.protocol, row.scope);
     let rest =
         format!("{}{}{}", only_from(&row.sources), with(row.algorithm), by_table(row.maglev_slots, row.maglev_valid));
-    (key, format!("{} to [{}]{rest}", row.name, list.join(", ")))
+    (key, format!("{} to [{list}]{rest}", row.name))
 }

@@ -139,12 +139,12 @@ impl ServiceTables {
                 }
                 self.datapath.sync_services(desired.written().map(AsRef::as_ref))?
             }
-            TableUpdate::Changes { changes, local } => {
+            TableUpdate::Changes { changes, edits, local } => {
                 if self.foreign_pods {
                     self.datapath.change_foreign_pods(local)?;
                 }
                 let changes: Vec<Change> = changes.iter().map(|change| desired.change(change, now)).collect();
-                self.datapath.apply_services(&changes)?
+                self.datapath.edit_services(&changes, edits)?
             }
         };
         self.gone.notify_one();

@@ -11,7 +11,8 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
 use kube::runtime::watcher::Event;
 use skep_netmodel::{
-    Census, Change, HealthCheck, HostPorts, Model, NodeIdentity, ObjectName, Outcome, PortName, Problem, ServiceSpec,
+    Census, Change, Edit, HealthCheck, HostPorts, Model, NodeIdentity, ObjectName, Outcome, PortName, Problem,
+    ServiceSpec,
 };
 use skep_netstream::{Backlog, Mark};
 
@@ -46,6 +47,8 @@ pub(crate) enum TableUpdate {
     Changes {
         /// The changed Service ports.
         changes: Vec<Change>,
+        /// For some of them, the backends that differ.
+        edits: Vec<Edit>,
         /// The addresses of endpoints that were added on this node (`true`) or removed.
         local: Vec<(IpAddr, bool)>,
     },
@@ -64,6 +67,7 @@ pub(crate) struct ServiceTracker {
     synced: bool,
     /// The last change of each port. A batch may have many versions of one large Service.
     pending: BTreeMap<PortName, Change>,
+    pending_edits: Vec<Edit>,
     pending_local: Vec<(IpAddr, bool)>,
     problems: Vec<Problem>,
     health: Vec<(ObjectName, Option<HealthCheck>)>,
@@ -86,6 +90,7 @@ impl ServiceTracker {
             host_ports_known: false,
             synced: false,
             pending: BTreeMap::new(),
+            pending_edits: Vec::new(),
             pending_local: Vec::new(),
             problems: Vec::new(),
             health: Vec::new(),
@@ -147,6 +152,7 @@ impl ServiceTracker {
         // Before the first full write, single changes are not needed.
         if self.synced {
             self.pending.extend(outcome.changes.into_iter().map(|change| (change.name().clone(), change)));
+            self.pending_edits.extend(outcome.edits);
             self.pending_local.extend(outcome.local);
             outcome.deferred.into_iter().for_each(|service| self.backlog.push(service));
         }
@@ -218,13 +224,14 @@ impl ServiceTracker {
             return None;
         }
         let (changes, local) = (std::mem::take(&mut self.pending), std::mem::take(&mut self.pending_local));
+        let edits = std::mem::take(&mut self.pending_edits);
         if !self.synced {
             self.synced = true;
             let specs = self.model.specs().cloned().collect();
             return Some(TableUpdate::Full { specs, local: self.model.local().collect() });
         }
         let changes: Vec<Change> = changes.into_values().collect();
-        (!changes.is_empty() || !local.is_empty()).then_some(TableUpdate::Changes { changes, local })
+        (!changes.is_empty() || !local.is_empty()).then_some(TableUpdate::Changes { changes, edits, local })
     }
 
     /// A write failed. Its changes are no longer pending, so the next write must be a full one.

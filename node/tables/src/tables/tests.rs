@@ -1,3 +1,5 @@
+mod edit;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 
