@@ -248,6 +248,13 @@ impl Cache {
         (Snapshot { revision: state.revisions[self.shard(served)], served: kind.is_some(), items }, others)
     }
 
+    /// The key that is `n` objects after `start`, among those with a prefix.
+    pub(crate) fn nth_key(&self, served: &Served, prefix: &str, start: &str, n: usize) -> Option<String> {
+        let (state, from) = (self.read(), (std::ops::Bound::Included(start), std::ops::Bound::Unbounded));
+        let keys = state.resources.get(&served.index())?.items.range::<str, _>(from).map(|(key, _)| key);
+        keys.take_while(|key| key.starts_with(prefix)).nth(n).map(ToString::to_string)
+    }
+
     /// The number of objects whose keys start with a prefix, up to `most`.
     pub(crate) fn count(&self, served: &Served, prefix: &str, most: usize) -> usize {
         let state = self.read();

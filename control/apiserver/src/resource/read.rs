@@ -74,7 +74,8 @@ pub(crate) async fn page(
     let page = if !options.continue_token.is_empty() {
         next_page(storage, encoder, selection, options).await?
     } else if let Some(revision) = exact(options) {
-        let page = history::page(storage, &encoder.served, selection, "", revision, options.limit).await;
+        let from = Token { revision, start: String::new(), remaining: None };
+        let page = history::page(storage, &encoder.served, selection, &from, options.limit).await;
         page.map_err(|error| match error {
             PageError::Conversion(error) => error,
             PageError::Store(StoreError::Compacted { .. }) => {
@@ -89,7 +90,8 @@ pub(crate) async fn page(
         wait_until_fresh(storage, &encoder.served, options.resource_version).await?;
         cached(storage, encoder, selection, options.limit).await?
     };
-    let continue_token = page.next.map(|start| Token { revision: page.revision, start }.encode());
+    let continue_token =
+        page.next.map(|start| Token { revision: page.revision, start, remaining: page.remaining }.encode());
     let meta = ListMeta { revision: page.revision, continue_token, remaining: page.remaining };
     Ok((meta, page.items))
 }
@@ -149,11 +151,12 @@ async fn next_page(
         0 => storage.store_of(&encoder.served).read_index().await.map_err(|e| store_error(&e))?,
         revision => revision,
     };
-    let page = history::page(storage, &encoder.served, selection, &token.start, revision, options.limit).await;
+    let token = Token { revision, ..token };
+    let page = history::page(storage, &encoder.served, selection, &token, options.limit).await;
     page.map_err(|error| match error {
         PageError::Conversion(error) => error,
         PageError::Store(StoreError::Compacted { .. }) => {
-            let token = Token { revision: 0, start: token.start.clone() }.encode();
+            let token = Token { revision: 0, start: token.start.clone(), remaining: None }.encode();
             ApiError::expired(token::INCONSISTENT).with_continue(token)
         }
         PageError::Store(StoreError::FutureRevision { .. }) => {

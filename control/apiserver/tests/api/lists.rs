@@ -42,6 +42,24 @@ async fn pages_have_the_revision_of_the_first() {
 }
 
 #[tokio::test]
+async fn pages_and_counts_ignore_keys_that_were_added_between_the_listed_ones() {
+    let server = Server::start().await;
+    let maps = server.config_maps();
+    fill(&maps, 20).await;
+    let mut page = maps.list(&ListParams::default().limit(2)).await.unwrap();
+    for i in 0..8 {
+        maps.create(&PostParams::default(), &config_map(&format!("m06-{i}"), "x")).await.unwrap();
+    }
+    for first in (2..20).step_by(2) {
+        assert_eq!(page.metadata.remaining_item_count, Some(20 - first));
+        let token = page.metadata.continue_.unwrap();
+        page = maps.list(&ListParams::default().limit(2).continue_token(&token)).await.unwrap();
+        assert_eq!(names(&page.items), [first, first + 1].map(|i| format!("m{i:02}")));
+    }
+    assert_eq!(page.metadata.continue_.unwrap_or_default(), "");
+}
+
+#[tokio::test]
 async fn pages_with_a_selector_have_only_matching_objects() {
     let server = Server::start().await;
     let maps = server.config_maps();

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use skep_encryption::encrypted_by;
-use skep_store::{KeyValue, Range, Revision, StoreError};
+use skep_store::{KeyValue, Range, RangeResult, StoreError};
 
-use super::{Page, after};
+use super::{Page, Token, after};
 use crate::object::{self, Cached, Served};
 use crate::request::Selection;
 use crate::response::status::ApiError;
@@ -27,25 +27,27 @@ impl From<StoreError> for PageError {
     }
 }
 
-/// Reads up to `limit` objects (0 means all). Starts at `start`, which is relative to the
-/// resource's prefix.
+/// Reads up to `limit` objects (0 means all).
 pub(super) async fn page(
     storage: &Storage,
     served: &Served,
     selection: &Selection,
-    start: &str,
-    revision: Revision,
+    from: &Token,
     limit: usize,
 ) -> Result<Page, PageError> {
-    let prefix = object::prefix(served);
+    let (prefix, revision) = (object::prefix(served), from.revision);
     let end = Some(object::prefix_end(&format!("{prefix}{}", selection.prefix)));
-    let mut next = format!("{prefix}{}", start.max(selection.prefix.as_str()));
+    let mut next = from.start.as_str().max(selection.prefix.as_str()).to_owned();
+    let must_count = limit > 0 && selection.is_everything() && from.remaining.is_none();
     let mut page = Page { revision, items: Vec::new(), next: None, remaining: None };
     let mut seen = 0;
     loop {
         let limit_read = if limit > 0 && selection.is_everything() { limit } else { READ_LEN };
-        let range = Range { start: next.into(), end: end.clone(), revision, limit: limit_read, ..Range::default() };
-        let found = storage.store_of(served).range(range).await?;
+        let start = format!("{prefix}{next}").into();
+        let range = Range { start, end: end.clone(), revision, limit: limit_read, ..Range::default() };
+        let near = storage.cache.nth_key(served, &selection.prefix, &next, limit_read.saturating_mul(2));
+        let near = near.filter(|_| !must_count).map(|key| format!("{prefix}{key}"));
+        let found = read(storage, served, range, near).await?;
         if let Some((key, by)) = found.kvs.iter().find_map(|kv| Some((&kv.key, encrypted_by(&kv.value)?))) {
             let key = String::from_utf8_lossy(key);
             let reason = format!("cannot decrypt {key}, which was encrypted with {by}");
@@ -64,14 +66,32 @@ pub(super) async fn page(
         let cut = limit > 0 && page.items.len() == limit;
         if cut && (found.more || last.as_str() < below(&found.kvs, &prefix)) {
             page.next = Some(after(&last));
-            page.remaining = selection.is_everything().then(|| found.count.saturating_sub(seen)).filter(|n| *n > 0);
+            let count = from.remaining.unwrap_or(found.count);
+            page.remaining = selection.is_everything().then(|| count.saturating_sub(seen)).filter(|n| *n > 0);
             return Ok(page);
         }
         if cut || !found.more || last.is_empty() {
             return Ok(page);
         }
-        next = format!("{prefix}{}", after(&last));
+        next = after(&last);
     }
+}
+
+/// Reads a range, but only up to `near` if that fills the page. A store counts all keys of a range
+/// whatever the limit, which would make a paged list quadratic.
+async fn read(
+    storage: &Storage,
+    served: &Served,
+    range: Range,
+    near: Option<String>,
+) -> Result<RangeResult, StoreError> {
+    if let Some(near) = near {
+        let found = storage.store_of(served).range(Range { end: Some(near.into()), ..range.clone() }).await?;
+        if found.more {
+            return Ok(found);
+        }
+    }
+    storage.store_of(served).range(range).await
 }
 
 /// The keys of pairs, relative to the prefix, with their objects. An object that is not served has

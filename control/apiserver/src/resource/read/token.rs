@@ -22,6 +22,8 @@ pub(super) struct Token {
     pub revision: u64,
     /// The first key of the next page, relative to the resource's prefix.
     pub start: String,
+    /// The number of objects from `start` on, if they were counted.
+    pub remaining: Option<usize>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -29,6 +31,8 @@ struct Wire {
     v: String,
     rv: i64,
     start: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    remaining: Option<usize>,
 }
 
 impl Token {
@@ -37,7 +41,7 @@ impl Token {
             0 => -1,
             revision => i64::try_from(revision).unwrap_or(i64::MAX),
         };
-        let wire = Wire { v: VERSION.to_owned(), rv, start: self.start.clone() };
+        let wire = Wire { v: VERSION.to_owned(), rv, start: self.start.clone(), remaining: self.remaining };
         URL_SAFE_NO_PAD.encode(serde_json::to_vec(&wire).unwrap_or_default())
     }
 
@@ -58,7 +62,7 @@ impl Token {
         if wire.start.is_empty() {
             return Err(bad("encoded start key empty"));
         }
-        Ok(Self { revision, start: wire.start })
+        Ok(Self { revision, start: wire.start, remaining: wire.remaining })
     }
 }
 
@@ -78,7 +82,7 @@ mod tests {
     #[test]
     fn tokens_round_trip() {
         for revision in [0, 7] {
-            let token = Token { revision, start: "a/b\0".to_owned() };
+            let token = Token { revision, start: "a/b\0".to_owned(), remaining: Some(3) };
             assert_eq!(Token::decode(&token.encode()).unwrap(), token);
         }
     }
