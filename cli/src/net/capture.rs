@@ -120,8 +120,10 @@ fn ends(kernel: &Inspector, filter: &Filter) -> Result<Vec<SocketAddr>> {
         let own = kernel.node_addresses()?;
         for row in kernel.services()?.iter().filter(|row| is_service(&row.name, service)) {
             let addresses = if row.address.is_unspecified() { own.as_slice() } else { &[row.address] };
-            ends.extend(addresses.iter().map(|address| SocketAddr::new(*address, row.port)));
-            ends.extend(row.backends.iter().map(|backend| SocketAddr::new(backend.address, backend.port)));
+            ends.extend(
+                addresses.iter().map(|address| SocketAddr::new(*address, row.port_range.map_or(row.port, |_| 0))),
+            );
+            ends.extend(row.backend_ends());
         }
     }
     Ok(ends)

@@ -210,7 +210,7 @@ async fn other_ports(node: &Source, answer: &v1::Explanation) -> Option<String> 
     let mut rows = node.services(true).await.ok()?;
     rows.retain(|row| row.port != 0 && row.address.parse::<IpAddr>() == Ok(asked.ip()));
     let name = rows.first()?.name.split([':', ' ']).next()?;
-    let mut ports = Vec::from_iter(rows.iter().map(|row| format!("{}/{}", row.port, row.protocol)));
+    let mut ports = Vec::from_iter(rows.iter().map(|row| format!("{}/{}", super::table::ports(row), row.protocol)));
     ports.dedup();
     Some(format!("Service {name} has only {}: connect there, or add the port to the Service", ports.join(", ")))
 }

@@ -84,11 +84,16 @@ impl<'a> ServiceTarget<'a> {
             ServiceTarget::Name(name) => is_service(&row.name, name),
             ServiceTarget::Frontend { address, port, protocol } => {
                 row.address.parse() == Ok(*address)
-                    && port.is_none_or(|port| row.port == port)
+                    && port.is_none_or(|port| has_port(row, port))
                     && protocol.is_none_or(|protocol| row.protocol.eq_ignore_ascii_case(protocol))
             }
         }
     }
+}
+
+/// Whether a port is that of a frontend, or in its range.
+pub(super) fn has_port(row: &v1::Service, port: u32) -> bool {
+    row.port == port || skep_netmodel::PortRange::parse(&row.port_range).is_some_and(|range| range.contains(port))
 }
 
 #[cfg(test)]

@@ -412,7 +412,12 @@ pub(super) fn status(status: &v1::Status) -> Text {
 /// A node port is open on every address of the node.
 fn frontend(one: &v1::Service) -> String {
     let address = if one.address == "0.0.0.0" { "node" } else { &one.address };
-    format!("{address}:{}", one.port)
+    format!("{address}:{}", ports(one))
+}
+
+/// The port of a frontend, and its range.
+pub(super) fn ports(one: &v1::Service) -> String {
+    if one.port_range.is_empty() { one.port.to_string() } else { format!("{},{}", one.port, one.port_range) }
 }
 
 fn or_zero(number: u32) -> String {

@@ -4,8 +4,9 @@ use crate::{
     Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockPrefix, Capture, Config,
     Counter, CtCounts, CtEntry, CtRow, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, KERNEL_REASONS,
     KernelLayout, Link, MaglevRow, Metric, Name, NameKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow,
-    PrefixKey, Recent, RecentKey, Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, Sealed, ServiceStats,
-    SockOrigin, SourcePrefix, Svc, SvcKey, TrafficBytes, TrafficKey, Tuple, UdpOriginKey, Versioned, WATCHES_MAX,
+    PortPrefix, PrefixKey, RangeTarget, Recent, RecentKey, Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, Sealed,
+    ServiceStats, SockOrigin, SourcePrefix, Svc, SvcKey, TrafficBytes, TrafficKey, Tuple, UdpOriginKey, Versioned,
+    WATCHES_MAX,
 };
 
 /// Incremented when a map's layout or meaning changes. The daemon then repopulates its own maps
@@ -44,6 +45,8 @@ pub mod size {
     pub const IPCACHE: usize = 65_536;
     /// `SOURCES`.
     pub const SOURCES: usize = 65_536;
+    /// `PORT_RANGES`: twice what the limits of Services admit. Only used entries take memory.
+    pub const PORT_RANGES: usize = 1 << 21;
     /// `NODE_ADDRS`: the node's addresses, and those of local pods managed by another CNI.
     pub const NODE_ADDRS: usize = 2_048;
     /// `LINKS`.
@@ -182,6 +185,9 @@ pub const ATTEMPTS: MapSpec = map::<u32, Attempt>("ATTEMPTS", MapKind::Array, 0,
 pub const SUSPECTS: MapSpec = map::<(), ()>("SUSPECTS", MapKind::RingBuf, 0, size::SUSPECTS);
 /// Client prefixes that may call a service with `loadBalancerSourceRanges`.
 pub const SOURCES: MapSpec = map::<SourcePrefix, u32>("SOURCES", MapKind::LpmTrie, F_NO_PREALLOC, size::SOURCES);
+/// Blocks of ports that share the frontend of another port.
+pub const PORT_RANGES: MapSpec =
+    map::<PortPrefix, RangeTarget>("PORT_RANGES", MapKind::LpmTrie, F_NO_PREALLOC, size::PORT_RANGES);
 /// The latest translation of a socket.
 pub const SOCK_ORIGIN: MapSpec = map::<i32, SockOrigin>("SOCK_ORIGIN", MapKind::SkStorage, F_NO_PREALLOC, 0);
 /// Earlier translations of UDP sockets.
@@ -277,7 +283,7 @@ pub const NAMES: MapSpec = map::<NameKey, Name>("NAMES", MapKind::Hash, F_NO_PRE
 pub const LOGS: MapSpec = map::<(), ()>("AYA_LOGS", MapKind::RingBuf, 0, 1 << 17);
 
 /// Every map of a node.
-pub const MAPS: [MapSpec; 49] = [
+pub const MAPS: [MapSpec; 50] = [
     SVC,
     BACKENDS,
     MAGLEV,
@@ -286,6 +292,7 @@ pub const MAPS: [MapSpec; 49] = [
     ATTEMPTS,
     SUSPECTS,
     SOURCES,
+    PORT_RANGES,
     SOCK_ORIGIN,
     UDP_ORIGIN,
     AFFINITY,

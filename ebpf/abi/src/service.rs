@@ -28,6 +28,9 @@ pub const SVC_SOURCES: u32 = 1 << 5;
 /// Flag of [`Svc::flags`]: TCP connections are reset when their backend is removed. Only the daemon
 /// reads it, after a restart.
 pub const SVC_RESET: u32 = 1 << 6;
+/// Flag of [`Svc::flags`]: the service has a port range, so its connections may have any port of a
+/// backend. Only the daemon reads it.
+pub const SVC_PORT_RANGE: u32 = 1 << 16;
 /// Flag of [`Svc::flags`]: direct server return. Packets from outside go unchanged to the node of
 /// their backend, which answers the client.
 pub const SVC_DSR: u32 = 1 << 7;

@@ -5,7 +5,7 @@
 //! weights say.
 
 use skep_abi::{
-    Affinity, AffinityKey, Backend, BackendKey, Be16, Ip, MaglevRow, SCOPE_EXTERNAL, SCOPE_INTERNAL,
+    Affinity, AffinityKey, Backend, BackendKey, Be16, Ip, MaglevRow, RangeTarget, SCOPE_EXTERNAL, SCOPE_INTERNAL,
     SVC_LEAST_CONNECTIONS, SVC_ROUND_ROBIN, SVC_TWO_SCOPES, Svc, SvcKey,
 };
 
@@ -23,6 +23,10 @@ pub trait Tables {
     fn has_service(&self, key: &SvcKey) -> bool {
         self.service(key, &mut Svc::default())
     }
+    /// The port range that has a destination.
+    fn port_range(&self, key: &SvcKey) -> Option<RangeTarget>;
+    /// Whether the address belongs to this node, on any interface, or to another node.
+    fn is_of_any_node(&self, addr: &Ip) -> bool;
     /// A row of the backend table.
     fn backend(&self, row: u32) -> Option<Backend>;
     /// The row of a backend, searched in rows `base .. base + count`.
@@ -110,8 +114,8 @@ pub struct Selected {
     pub backend: Backend,
 }
 
-/// Finds a service by its own address or by a node port. `key` has the destination and
-/// [`SCOPE_EXTERNAL`], and becomes the key of the frontend.
+/// Finds a service by its own address, a node port or a port range. `key` has the destination and
+/// [`SCOPE_EXTERNAL`], and becomes the key of the frontend. Its port changes only for a range.
 #[inline(always)]
 pub fn find<T: Tables>(tables: &T, key: &mut SvcKey, frontend: &mut Svc) -> bool {
     // Each network namespace has its own loopback, and only the node's serves node ports.
@@ -120,15 +124,35 @@ pub fn find<T: Tables>(tables: &T, key: &mut SvcKey, frontend: &mut Svc) -> bool
     }
     if !tables.service(key, frontend) {
         let (min, max) = tables.node_ports();
-        if key.port.get() < min || key.port.get() > max || !tables.is_node_address(&key.addr) {
-            return false;
-        }
-        key.addr = key.addr.any();
-        if !tables.service(key, frontend) {
+        let is_found = if key.port.get() < min || key.port.get() > max || !tables.is_node_address(&key.addr) {
+            find_in_range(tables, key, frontend)
+        } else {
+            key.addr = key.addr.any();
+            tables.service(key, frontend)
+        };
+        if !is_found {
             return false;
         }
     }
     frontend.flags & SVC_TWO_SCOPES == 0 || !tables.is_inside() || find_internal(tables, key, frontend)
+}
+
+/// A range never applies at a node's address, where it would take the ports of the host's servers
+/// and the replies to its clients.
+#[inline(always)]
+fn find_in_range<T: Tables>(tables: &T, key: &mut SvcKey, frontend: &mut Svc) -> bool {
+    let Some(target) = tables.port_range(key) else { return false };
+    if key.port.get() == 0 || tables.is_of_any_node(&key.addr) {
+        return false;
+    }
+    key.port = target.port;
+    tables.service(key, frontend) && frontend.service == target.service
+}
+
+/// The port at which a backend gets a connection to `port`, for which [`find`] has given `key`.
+#[inline(always)]
+pub fn target_port(key: &SvcKey, port: Be16, backend: &Backend) -> Be16 {
+    if key.port == port { backend.port } else { port }
 }
 
 /// Replaces a frontend that [`find`] has found by the one for clients inside the cluster.
@@ -154,7 +178,7 @@ pub struct Previous {
     pub known: bool,
     /// The address.
     pub addr: Ip,
-    /// The port.
+    /// The port; 0 for any, because a flow in a port range does not have the port of its row.
     pub port: Be16,
     /// The last known row.
     pub row: u32,
@@ -234,10 +258,10 @@ pub fn select<T: Tables>(tables: &T, key: &SvcKey, picked: &mut Selected) -> Sel
     Selection::Raced
 }
 
-/// Whether two rows are the same backend of the same service.
+/// Whether two rows are the same backend of the same service. Port 0 in `b` matches any.
 #[inline(always)]
 pub fn is_same(a: &Backend, b: &Backend) -> bool {
-    a.service == b.service && a.addr == b.addr && a.port == b.port
+    a.service == b.service && a.addr == b.addr && (a.port == b.port || b.port.get() == 0)
 }
 
 /// The number of backends that take new flows. They are the first of the list.

@@ -6,9 +6,9 @@ use skep_abi::{
     Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockKey, Capture, Config, Counter,
     CtCounts, CtEntry, CtRow, Egress, Endpoint, F_MMAPABLE, F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey,
     FragmentPorts, Ip, KERNEL_REASONS, KernelLayout, Link, MaglevRow, Metric, Origin, PacketHeader, Peer, PodNetns,
-    PolicyEpoch, PolicyKey, PolicyRow, Recent, RecentKey, Remote, Resolved, ResolvedKey, RouteKey, RuleKey, Sealed,
-    ServiceStats, SockOrigin, Source, Svc, SvcKey, TrafficBytes, TrafficKey, Tuple, UdpOriginKey, Versioned,
-    WATCHES_MAX, size,
+    PolicyEpoch, PolicyKey, PolicyRow, PortKey, RangeTarget, Recent, RecentKey, Remote, Resolved, ResolvedKey,
+    RouteKey, RuleKey, Sealed, ServiceStats, SockOrigin, Source, Svc, SvcKey, TrafficBytes, TrafficKey, Tuple,
+    UdpOriginKey, Versioned, WATCHES_MAX, size,
 };
 
 const NO_PREALLOC: usize = F_NO_PREALLOC as usize;
@@ -32,6 +32,8 @@ pub static ATTEMPTS: Array<Attempt, { size::ATTEMPTS }> = Array::new();
 pub static SUSPECTS: RingBuf<BackendKey, { size::SUSPECTS }> = RingBuf::new();
 #[btf_map]
 pub static SOURCES: LpmTrie<Source, u32, { size::SOURCES }> = LpmTrie::new();
+#[btf_map]
+pub static PORT_RANGES: LpmTrie<PortKey, RangeTarget, { size::PORT_RANGES }> = LpmTrie::new();
 #[btf_map]
 pub static SOCK_ORIGIN: SkStorage<SockOrigin> = SkStorage::new();
 #[btf_map]

@@ -7,6 +7,7 @@
 
 pub mod sleep;
 
+mod port_range;
 mod tiers;
 
 use std::collections::BTreeMap;
@@ -14,6 +15,7 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 
+pub use self::port_range::{PORT_RANGES, PortRange, RangedPort, parse_port_ranges, port_ranges};
 pub use self::tiers::{BACKUP, PREFER, Prefer, parse_backup, tier_conflicts};
 
 /// Annotation of a Service: the name of an [`Algorithm`].
@@ -81,6 +83,10 @@ pub struct Options {
     pub algorithm: Algorithm,
     /// Direct server return: backends on other nodes reply directly to external clients.
     pub dsr: bool,
+    /// The range of one port. [`port_ranges`] parses it, not [`Options::parse`].
+    pub port_range: Option<PortRange>,
+    /// Whether the range applies only at the cluster IP, because of a conflict.
+    pub is_range_internal: bool,
     /// Whether TCP connections are reset when their backend is removed.
     pub reset: bool,
     /// Whether backends that do not accept connections stay in use.
@@ -145,7 +151,20 @@ impl Options {
         let has_backup = parse_backup(annotations).map_err(|error| invalid.push(error)).is_ok_and(|it| it.is_some());
         let slow_start = annotations.get(SLOW_START).map_or(Ok(0), |value| parse_slow_start(value, algorithm));
         let slow_start_s = slow_start.map_err(|error| invalid.push(error)).unwrap_or(0);
-        (Self { algorithm, dsr, reset, keeps_outliers, prefer, has_backup, slow_start_s }, invalid)
+        (
+            Self {
+                port_range: None,
+                is_range_internal: false,
+                algorithm,
+                dsr,
+                reset,
+                keeps_outliers,
+                prefer,
+                has_backup,
+                slow_start_s,
+            },
+            invalid,
+        )
     }
 }
 

@@ -4,6 +4,8 @@
 //! on every node: a cluster IP, with all its ports; then load balancer addresses; then external
 //! IPs; then host ports. Ties go to the oldest Service, then to the first name.
 
+mod ranges;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
@@ -24,6 +26,7 @@ pub(crate) struct Claims {
     cluster_ips: HashMap<IpAddr, usize>,
     claimants: BTreeMap<Key, BTreeSet<(Rank, ObjectName)>>,
     by_owner: HashMap<ObjectName, BTreeSet<(Key, Rank)>>,
+    ranges: ranges::RangeClaims,
 }
 
 impl Claims {
@@ -72,7 +75,11 @@ impl Claims {
     pub(crate) fn is_granted(&self, owner: &ObjectName, protocol: Protocol, frontend: &Frontend) -> bool {
         key(protocol, frontend).is_none_or(|key| {
             let first = self.claimants.get(&key).and_then(BTreeSet::first);
-            !self.cluster_ips.contains_key(&key.0) && first.is_some_and(|(_, first)| first == owner)
+            let yields = |(is_external, created_s): Rank| {
+                is_external && created_s != HOST_PORT_CREATED_S && self.ranges.covers(owner, key)
+            };
+            !self.cluster_ips.contains_key(&key.0)
+                && first.is_some_and(|(rank, first)| first == owner && !yields(*rank))
         })
     }
 

@@ -72,7 +72,7 @@ pub use problem::{Cause, Problem};
 pub use quota::{Quota, Refusal};
 pub use route_mtu::{NextHop, RouteMtu, plan_route_mtus};
 pub use routing::{Hop, RemoteKind, RemoteSpec, RouteSpec, RoutingMode, RoutingSpec, plan_mixed_routing, plan_routing};
-pub use skep_balancing::{Algorithm, Options, WEIGHT_DEFAULT, WEIGHTS, sleep};
+pub use skep_balancing::{Algorithm, Options, PortRange, WEIGHT_DEFAULT, WEIGHTS, port_ranges, sleep};
 pub use spec::{Backend, BackendState, Ejection, Frontend, FrontendAddress, HealthCheck, Protocol, Scope, ServiceSpec};
 pub use suggest::suggest_policies;
 pub use tiers::{BackendTier, Tiers};

@@ -23,9 +23,9 @@ use crate::spec::{Backend, BackendState, Frontend, FrontendAddress, HealthCheck,
 use crate::traffic::{Hints, Locality, NodeIdentity, Policy};
 use crate::{Cause, ObjectName, PortName, Problem, Quota};
 
-/// Table entries for the Services of one namespace on a node. A frontend or a source range of a
-/// port counts as 16, and a backend or four table slots as one. Beyond the limit, the largest
-/// Services of the namespace are not served and get an Event.
+/// Table entries for the Services of one namespace on a node. A frontend, a source range or a
+/// block of a port range counts as 16, and a backend or four table slots as one. Beyond the limit,
+/// the largest Services of the namespace are not served and get an Event.
 #[doc(alias = "limit")]
 const NAMESPACE_SERVICE_ENTRIES_MAX: u64 = 1 << 21;
 /// Table entries for one Service, counted like those of a namespace. A node writes a Service in one
@@ -246,7 +246,9 @@ impl Model {
         }
         self.node.addresses = addresses;
         let pods = std::mem::take(&mut self.host_ports);
-        self.replace_host_ports(&pods)
+        let mut all = self.replace_host_ports(&pods);
+        self.claims.range_owners().iter().for_each(|service| all.extend(self.refresh(service)));
+        all
     }
 
     /// Sets the node's zone, which a cloud or an administrator may give it at any time.
@@ -407,6 +409,12 @@ impl Model {
             };
             let held = self.specs.get(&owner).into_iter().flatten().map(|spec| &**spec);
             owners.extend(self.claims.set((&owner, created_s), held, next.values()));
+            owners.extend(self.claims.set_ranges(
+                (&owner, created_s),
+                &mut next,
+                &self.node.addresses,
+                &mut all.problems,
+            ));
             all.problems.extend(self.remove_taken(&owner, &mut next));
             all.changes.extend(self.replace_specs(&owner, next));
             owners.extend(self.take_outdated(&owner));
@@ -529,7 +537,8 @@ fn entries<'a>(service: &Decoded, slices: impl Iterator<Item = &'a (String, Slic
         let has_table = has_table || port.options.prefer.is_some();
         let slots =
             if has_table { table_size(port.options.algorithm, backends.min(u16::MAX.into())) as usize } else { 0 };
-        let frontends = service.frontends(port).count() + service.sources(port).count();
+        let blocks = port.options.port_range.map_or(0, |range| range.blocks().count());
+        let frontends = service.frontends(port).count() * (1 + blocks) + service.sources(port).count();
         let backends = backends * if port.options.has_tiers() { TIERED_BACKEND_ENTRIES } else { 1 };
         let specs = if is_split(service, port) { 2 } else { 1 };
         // The second table is only for this node's backends, and usually small.

@@ -129,6 +129,8 @@ pub(crate) fn decode_service(service: &Service, name: &ObjectName, problems: &mu
     }
     let (options, invalid) = service.metadata.annotations.as_ref().map(Options::parse).unwrap_or_default();
     problems.extend(invalid.into_iter().map(|invalid| Problem::annotation("Service", name, &invalid)));
+    let ranges = crate::port_ranges(service).map_err(|it| problems.push(Problem::annotation("Service", name, &it)));
+    let range_of = |index| ranges.iter().flatten().find(|it| it.index == index).map(|it| it.range);
     let mut ports = Vec::new();
     for (index, port) in spec.ports.iter().flatten().enumerate() {
         let Some(decoded) = decode_port(port, index, name, problems) else { continue };
@@ -141,7 +143,7 @@ pub(crate) fn decode_service(service: &Service, name: &ObjectName, problems: &mu
                 number,
                 node_port: decoded.node_port,
                 affinity_timeout_s,
-                options,
+                options: Options { port_range: range_of(index), ..options },
                 internal: Policy::of(spec.internal_traffic_policy.as_deref()),
                 external: Policy::of(spec.external_traffic_policy.as_deref()),
                 protocol: decoded.protocol,

@@ -420,6 +420,7 @@ impl Datapath {
             state.removed_backends.extend(plan.removed_backends.iter().map(removed));
             let mut keys = plan.frontends.iter().map(|(key, _)| key).chain(&plan.removed_frontends);
             state.udp_changed |= keys.any(|key| key.proto == PROTO_UDP);
+            state.udp_changed |= plan.port_ranges.iter().any(|(block, _)| block.key.proto == PROTO_UDP);
             Ok(plan)
         })?;
         Ok(Applied {
@@ -572,6 +573,10 @@ fn write(state: &mut State, inspector: &Inspector, plan: &Plan) -> Result<(), Er
     }
     maps.sources.put_all(&sources)?;
     maps.services.put_all(&plan.frontends)?;
+    maps.port_ranges.put_all(&plan.port_ranges)?;
+    for block in &plan.removed_port_ranges {
+        maps.port_ranges.delete(block)?;
+    }
     maps.services.delete_all(&plan.removed_frontends)?;
     for source in &plan.removed_sources {
         maps.sources.delete(source)?;

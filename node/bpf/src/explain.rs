@@ -166,6 +166,7 @@ impl<'a> Explainer<'a> {
             Ok(origin) => origin,
             Err(elsewhere) => return Ok(elsewhere),
         };
+        steps.extend(self.port_range(asked, question.proto));
         steps.extend(self.ejections(asked, question.proto, !matches!(origin, Origin::Outside(..))));
         steps.extend(self.tiers(asked, question.proto, !matches!(origin, Origin::Outside(..))));
         let has_socket = matches!(question.proto, PROTO_TCP | PROTO_UDP)

@@ -29,9 +29,10 @@ use skep_abi::{
     CAPTURE_FILTER, CONFIG, CONNECTIONS, CONNTRACK, CT_INDEX, Config, Counter, CtEntry, DOMAINS, EGRESS, ENDPOINTS,
     Egress, Endpoint, FlowWatch, IDENTITIES, IPCACHE, Ip, LINKS, Link, MAGLEV, MAPS, METRICS, Mac, MaglevRow, MapKind,
     MapSpec, Metric, NAME_ENDPOINT, NAME_SERVICE, NAMES, NODE_ADDRS, NODE_OWN, Name, NameKey, Origin, POD_NETNS,
-    POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey,
-    RESOLVED, ROUTE_MTU, Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, SOURCES, SVC, SVC_STATS, ServiceStats,
-    SourcePrefix, Svc, SvcKey, TRAFFIC, TURNS, Tuple, UDP_ORIGIN, UdpOriginKey, Versioned, WATCHES, WRITES,
+    POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, PORT_RANGES, Peer, PodNetns, PolicyEpoch, PolicyPrefix,
+    PolicyRow, PortPrefix, PrefixKey, RESOLVED, ROUTE_MTU, RangeTarget, Remote, Resolved, ResolvedKey, RoutePrefix,
+    RuleKey, SOURCES, SVC, SVC_STATS, ServiceStats, SourcePrefix, Svc, SvcKey, TRAFFIC, TURNS, Tuple, UDP_ORIGIN,
+    UdpOriginKey, Versioned, WATCHES, WRITES,
 };
 use skep_netmodel::ServiceTranslation;
 use skep_tables::{Dump, ServiceRow, decode_frontends, decode_services};
@@ -55,6 +56,7 @@ pub(crate) struct Maps {
     pub(crate) connections: Table<BackendKey, i32>,
     pub(crate) turns: Table<u32, u32>,
     pub(crate) sources: Table<SourcePrefix, u32>,
+    pub(crate) port_ranges: Table<PortPrefix, RangeTarget>,
     pub(crate) endpoints: Table<Ip, Endpoint>,
     pub(crate) pod_netns: Table<u64, PodNetns>,
     pub(crate) ipcache: Table<PrefixKey, Remote>,
@@ -175,6 +177,7 @@ impl Inspector {
             connections: Table::new(pins.require_map(&CONNECTIONS)?, CONNECTIONS),
             turns: Table::new(pins.require_map(&TURNS)?, TURNS),
             sources: Table::new(pins.require_map(&SOURCES)?, SOURCES),
+            port_ranges: Table::new(pins.require_map(&PORT_RANGES)?, PORT_RANGES),
             endpoints: Table::new(pins.require_map(&ENDPOINTS)?, ENDPOINTS).announced(&writes),
             pod_netns: Table::new(pins.require_map(&POD_NETNS)?, POD_NETNS).announced(&writes),
             ipcache: Table::new(pins.require_map(&IPCACHE)?, IPCACHE),
@@ -213,7 +216,7 @@ impl Inspector {
         let tables = MappedRows::open(&self.pins, &MAGLEV, false)?.load(end);
         let names = self.names(NAME_SERVICE)?.into_iter().collect();
         let sources = self.maps.sources.dump()?.into_iter().map(|(source, _)| source).collect();
-        Ok(Dump { frontends, rows, tables, names, sources })
+        Ok(Dump { frontends, rows, tables, names, sources, port_ranges: self.maps.port_ranges.dump()? })
     }
 
     /// Services with their backends, sorted by name.
@@ -424,6 +427,7 @@ impl Inspector {
             name if name == UDP_ORIGIN.name => Some(maps.udp_origin.dump()?.len()),
             name if name == NAMES.name => Some(maps.names.dump()?.len()),
             name if name == SOURCES.name => Some(maps.sources.dump()?.len()),
+            name if name == PORT_RANGES.name => Some(maps.port_ranges.dump()?.len()),
             name if name == IDENTITIES.name => Some(maps.identities.dump()?.len()),
             name if name == BLOCKS.name => Some(maps.blocks.dump()?.len()),
             name if name == POLICY.name => Some(maps.policy.dump()?.len()),

@@ -93,6 +93,13 @@ fn write_backends(text: &mut String, tables: &ServiceTables) {
     let help = "Current weight of a backend, unless it is the default of 100";
     write_metric(text, "skep_service_backend_weight", "gauge", help, samples(weights));
     write_metric(text, "skep_service_backend_ejected", "gauge", "1 while this node avoids a backend", samples(ejected));
+    let ranges = specs.iter().filter_map(|spec| {
+        let range = spec.options.port_range?;
+        let service = PortName { external: false, v6: false, ..spec.name.clone() }.to_string();
+        Some((labels([("service", service.as_str())]), range.last - range.first + 1))
+    });
+    let ranges = samples(ranges.take(BACKEND_SAMPLES_MAX).collect());
+    write_metric(text, "skep_service_range_ports", "gauge", "Ports in the range of a Service's port", ranges);
 }
 
 fn write(text: &mut String, inspector: &Inspector, tables: &ServiceTables) -> Result<(), Error> {

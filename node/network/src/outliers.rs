@@ -193,7 +193,7 @@ fn name(tables: &ServiceTables, key: &BackendKey) -> Option<Suspect> {
     let port = tables.datapath().inspect().service_name(key.service).ok()??;
     let (namespace, name) = port.split(':').next()?.split_once('/')?;
     let (service, backend) = (ObjectName::new(namespace, name), SocketAddr::new(key.addr.into(), key.port.get()));
-    tables.ejecting(&service, backend).map(|_| Suspect { service, backend })
+    tables.probed(&service, backend).map(|backend| Suspect { service, backend })
 }
 
 /// Probes a suspect, and keeps it ejected until it has passed `passes` probes in a row, or has left

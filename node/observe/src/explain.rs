@@ -171,9 +171,11 @@ impl Names<'_> {
     fn service(&self, name: &str, port: Option<&str>, proto: Option<u8>) -> Result<Vec<Target>, ExplainError> {
         let mut found: Vec<Target> = Vec::new();
         for row in self.kernel.services_briefly()?.into_iter().filter(|row| row.kind == "ClusterIP") {
+            let is_in_range = |number: &u16| row.port_range.is_some_and(|range| range.contains(*number));
+            let number = port.and_then(|port| port.parse().ok()).filter(is_in_range).unwrap_or(row.port);
             let target = match row.protocol.as_str() {
-                "TCP" => Target { address: row.address, port: row.port, proto: PROTO_TCP },
-                "UDP" => Target { address: row.address, port: row.port, proto: PROTO_UDP },
+                "TCP" => Target { address: row.address, port: number, proto: PROTO_TCP },
+                "UDP" => Target { address: row.address, port: number, proto: PROTO_UDP },
                 _ => continue,
             };
             let held = port_name(&row.name);

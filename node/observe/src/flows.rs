@@ -91,10 +91,14 @@ impl Watcher {
         }
         let backends = self.backends.get(|| {
             let services = kernel.services().unwrap_or_default().into_iter();
-            let backends = services.filter(|row| self.watch.services.contains(&row.id)).flat_map(|row| row.backends);
-            backends.map(|row| (row.address.to_string(), row.port.into())).collect()
+            let backends =
+                services.filter(|row| self.watch.services.contains(&row.id)).flat_map(|row| row.backend_ends());
+            backends.map(|end| (end.ip().to_string(), end.port().into())).collect()
         });
-        event.destination.as_ref().is_some_and(|to| backends.contains(&(to.ip().to_owned(), to.port())))
+        event
+            .destination
+            .as_ref()
+            .is_some_and(|to| [to.port(), 0].iter().any(|port| backends.contains(&(to.ip().to_owned(), *port))))
     }
 }
 

@@ -181,6 +181,7 @@ fn service(row: ServiceRow, open: Option<&OpenConnections>) -> v1::Service {
         address: row.address.to_string(),
         port: u32::from(row.port),
         protocol: row.protocol,
+        port_range: row.port_range.map(|range| range.to_string()).unwrap_or_default(),
         scope: row.scope.to_owned(),
         kind: row.kind.to_owned(),
         base: row.base,
@@ -192,19 +193,20 @@ fn service(row: ServiceRow, open: Option<&OpenConnections>) -> v1::Service {
         affinity_timeout_s: row.affinity_timeout_s,
         maglev_slots: row.maglev_slots,
         sources: row.sources,
-        backends: row.backends.into_iter().map(|row| backend(row, open)).collect(),
+        backends: row.backends.into_iter().map(|one| backend(one, open, row.port_range.is_some())).collect(),
     }
 }
 
-fn backend(row: BackendRow, open: Option<&OpenConnections>) -> v1::Backend {
+fn backend(row: BackendRow, open: Option<&OpenConnections>, has_range: bool) -> v1::Backend {
     let (state, reason) = match row.state {
         BackendState::Active => ("active", ""),
         BackendState::Standby => ("standby", ""),
         BackendState::Ejected(reason) => ("ejected", reason.name()),
         BackendState::Terminating => ("terminating", ""),
     };
+    let [first, last] = if has_range { [0, u16::MAX] } else { [row.port; 2] }.map(|it| SocketAddr::new(row.address, it));
     let count =
-        |all: &OpenConnections| Some(all.get(&row.service_id)?.get(&SocketAddr::new(row.address, row.port))?.all);
+        |all: &OpenConnections| Some(all.get(&row.service_id)?.range(first..=last).map(|(_, it)| it.all).sum::<u32>());
     let open = open.filter(|_| row.protocol == "TCP").map(|all| count(all).unwrap_or(0));
     v1::Backend {
         row: row.row,

@@ -7,7 +7,7 @@ use skep_abi::{
     BACKEND_STANDBY, Backend, Ip, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_INTERNAL, SVC_ADDRESS, SVC_EXTERNAL,
     SVC_NODE_PORT, SVC_SOURCES, Source, Svc, SvcKey,
 };
-use skep_netmodel::{Algorithm, BackendState, BackendTier};
+use skep_netmodel::{Algorithm, BackendState, BackendTier, PortRange};
 
 use crate::{Dump, decode_algorithm, decode_row};
 
@@ -22,6 +22,8 @@ pub struct ServiceRow {
     pub address: IpAddr,
     /// Service port.
     pub port: u16,
+    /// Further ports, which reach the same port of a backend.
+    pub port_range: Option<PortRange>,
     /// `TCP`, `UDP` or a protocol number.
     pub protocol: String,
     /// `external` or `internal`.
@@ -97,6 +99,7 @@ fn decode(dump: &Dump, complete: impl Fn(&mut ServiceRow, &Svc, &dyn Fn(u32) -> 
     let names: std::collections::HashMap<u32, &str> =
         dump.names.iter().map(|(id, name)| (*id, name.as_str())).collect();
     let name = |id: u32| names.get(&id).copied().unwrap_or_default().to_owned();
+    let ranges = crate::port_ranges::decode(dump);
     let mut rows: Vec<ServiceRow> = dump
         .frontends
         .iter()
@@ -106,6 +109,7 @@ fn decode(dump: &Dump, complete: impl Fn(&mut ServiceRow, &Svc, &dyn Fn(u32) -> 
             if frontend.flags & SVC_SOURCES != 0 {
                 row.sources = decode_sources(frontend.service, dump);
             }
+            row.port_range = ranges.get(&(row.address, key.port, key.proto)).copied();
             complete(&mut row, frontend, &name);
             row
         })
@@ -123,6 +127,7 @@ fn decode_frontend(key: &SvcKey, frontend: &Svc, name: String, dump: &Dump) -> S
         id: frontend.service,
         address: key.addr.into(),
         port: key.port.get(),
+        port_range: None,
         protocol: protocol(key.proto),
         scope: if key.scope == SCOPE_INTERNAL { "internal" } else { "external" },
         kind: match frontend.flags {

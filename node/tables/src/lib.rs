@@ -23,6 +23,7 @@ mod field;
 mod plan;
 mod policy;
 mod policy_rows;
+mod port_ranges;
 mod range;
 mod remote;
 mod restore;

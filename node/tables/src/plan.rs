@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use skep_abi::{Backend, MaglevRow, SourcePrefix, Svc, SvcKey};
+use skep_abi::{Backend, MaglevRow, PortPrefix, RangeTarget, SourcePrefix, Svc, SvcKey};
 
 use crate::Range;
 
@@ -21,6 +21,10 @@ pub struct Plan {
     pub sources: Vec<SourcePrefix>,
     /// Frontends to write. Each is replaced as a whole.
     pub frontends: Vec<(SvcKey, Svc)>,
+    /// Blocks of port ranges to write.
+    pub port_ranges: Vec<(PortPrefix, RangeTarget)>,
+    /// Blocks of port ranges to delete.
+    pub removed_port_ranges: Vec<PortPrefix>,
     /// Frontends to delete.
     pub removed_frontends: Vec<SvcKey>,
     /// Client prefixes to delete.
@@ -43,6 +47,8 @@ impl Plan {
         self.names.len()
             + rows
             + sources
+            + self.port_ranges.len()
+            + self.removed_port_ranges.len()
             + self.frontends.len()
             + self.removed_frontends.len()
             + self.removed_names.len()

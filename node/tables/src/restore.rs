@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_abi::{
-    BACKEND_REFUSED, BACKEND_UNANSWERED, BACKEND_UNREACHABLE, Backend, MaglevRow, SVC_ADDRESS, SourcePrefix, Svc,
-    SvcKey,
+    BACKEND_REFUSED, BACKEND_UNANSWERED, BACKEND_UNREACHABLE, Backend, MaglevRow, PortPrefix, RangeTarget, SVC_ADDRESS,
+    SourcePrefix, Svc, SvcKey,
 };
 
 use crate::balancing::{decode_algorithm, table_of};
+use crate::port_ranges::PortRanges;
 use crate::tables::{Ids, ServiceEntry};
 use crate::{Limits, Range, Tables};
 
@@ -25,6 +26,8 @@ pub struct Dump {
     pub names: Vec<(u32, String)>,
     /// `SOURCES`.
     pub sources: Vec<SourcePrefix>,
+    /// `PORT_RANGES`.
+    pub port_ranges: Vec<(PortPrefix, RangeTarget)>,
 }
 
 impl Dump {
@@ -80,6 +83,10 @@ impl Tables {
             }
             tables.assign_frontend(*key, frontend.service, frontend.flags);
             by_id.entry(frontend.service).or_default().insert(*key, *frontend);
+        }
+        tables.port_ranges = PortRanges::restore(dump);
+        for (_, target) in &dump.port_ranges {
+            by_id.entry(target.service).or_default();
         }
         let mut reserved: BTreeSet<Range> = BTreeSet::new();
         let mut sources: BTreeMap<u32, BTreeSet<SourcePrefix>> = BTreeMap::new();

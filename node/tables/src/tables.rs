@@ -8,13 +8,14 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use skep_abi::{
     BACKEND_STATE, BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_EXTERNAL,
-    SCOPE_INTERNAL, SOURCES, SVC, SVC_DSR, SVC_EXTERNAL, SVC_EXTERNAL_IP, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_RESET,
-    SVC_SOURCES, SVC_TWO_SCOPES, Source, SourcePrefix, Svc, SvcKey,
+    SCOPE_INTERNAL, SOURCES, SVC, SVC_DSR, SVC_EXTERNAL, SVC_EXTERNAL_IP, SVC_NODE_PORT, SVC_PORT_RANGE,
+    SVC_REMOTE_ONLY, SVC_RESET, SVC_SOURCES, SVC_TWO_SCOPES, Source, SourcePrefix, Svc, SvcKey,
 };
 use skep_netmodel::{Change, FrontendAddress, Protocol, Scope, ServiceSpec};
 
 use crate::addresses::{Addresses, wildcard};
 use crate::balancing::{algorithm_flag, state_flag, table_of, tier_bits};
+use crate::port_ranges::PortRanges;
 use crate::{Full, Plan, Range, Ranges};
 
 /// Sizes of the maps, in entries.
@@ -39,6 +40,7 @@ pub struct Tables {
     pub(crate) frontends: HashMap<SvcKey, (u32, u32)>,
     /// Addresses at which packets to unknown ports are rejected.
     pub(crate) addresses: Addresses,
+    pub(crate) port_ranges: PortRanges,
     /// Client prefixes without a service, from a plan that was only partly applied.
     pub(crate) orphan_sources: Vec<SourcePrefix>,
     /// Number of client prefixes.
@@ -97,6 +99,7 @@ impl Tables {
             services: BTreeMap::new(),
             frontends: HashMap::new(),
             addresses: Addresses::default(),
+            port_ranges: PortRanges::default(),
             orphan_sources: Vec::new(),
             sources: 0,
             also_full: Vec::new(),
@@ -186,6 +189,7 @@ impl Tables {
             orphans.extend(held.frontends.into_keys().map(|key| (key, held.id)));
             plan.removed_names.push(held.id);
         }
+        self.port_ranges.plan_changes(wanted.iter().map(|want| (want.id, want.spec)), &mut plan);
         for want in wanted {
             self.set(want, &mut plan, &mut orphans);
         }
@@ -361,7 +365,7 @@ impl Ids {
 fn removed_backends(former: &ServiceEntry, next: &[Backend], reset: bool) -> Vec<Backend> {
     let stays: HashSet<(Ip, Be16)> = next.iter().map(|row| (row.addr, row.port)).collect();
     let end = former.rows.iter().filter(|row| is_swept(row, reset));
-    end.filter(|row| !stays.contains(&(row.addr, row.port))).copied().collect()
+    end.filter(|row| !stays.contains(&(row.addr, row.port))).map(|row| former.as_removed(row)).collect()
 }
 
 /// When a backend is removed, UDP sockets move, and TCP connections end if the Service asks for it.
@@ -375,6 +379,7 @@ fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, u32)> + '_ {
     let flag = |is_set, flag| if is_set { flag } else { 0 };
     let all = flag(spec.remote_only, SVC_REMOTE_ONLY)
         | flag(spec.options.reset, SVC_RESET)
+        | flag(spec.options.port_range.is_some(), SVC_PORT_RANGE)
         | algorithm_flag(spec.options.algorithm);
     let external = SVC_EXTERNAL | flag(spec.options.dsr, SVC_DSR);
     let closed = flag(!spec.sources.is_empty(), SVC_SOURCES);
@@ -411,7 +416,7 @@ fn encode_row(spec: &ServiceSpec, service: u32, backend: &skep_netmodel::Backend
     Backend { addr, port, proto, flags, service, weight: backend.weight, pad: [0; 6] }
 }
 
-fn proto_of(protocol: Protocol) -> u8 {
+pub(crate) fn proto_of(protocol: Protocol) -> u8 {
     match protocol {
         Protocol::Tcp => PROTO_TCP,
         Protocol::Udp => PROTO_UDP,

@@ -18,7 +18,8 @@ const OWN: &str = "the node's own";
 /// All addresses of services whose backends differ.
 pub fn verify_services<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, held: &Dump) -> Vec<Difference> {
     let mut wanted: BTreeMap<String, String> = BTreeMap::new();
-    for spec in specs {
+    let specs = Vec::from_iter(specs);
+    for spec in &specs {
         for (frontend, slots) in spec.frontends.iter().zip(spec.slots()) {
             let any: IpAddr = if spec.name.v6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
             let address = frontend.address.ip().unwrap_or(any);
@@ -38,7 +39,7 @@ pub fn verify_services<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, hel
     let whole = held.frontends.iter().filter(|(_, frontend)| frontend.flags & SVC_ADDRESS != 0);
     let whole = whole.map(|(key, _)| (key.show(), WHOLE.to_owned()));
     let found: BTreeMap<String, String> = rows.iter().map(row).chain(whole).collect();
-    let mut differences = Vec::new();
+    let mut differences = crate::port_ranges::verify(&specs, held);
     for (key, desired) in &wanted {
         let holds = found.get(key).cloned().unwrap_or_default();
         if holds != *desired {

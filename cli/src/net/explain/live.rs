@@ -156,7 +156,8 @@ impl Target {
         let is_wanted = |row: &&v1::Service| {
             let held = port_name(&row.name);
             let (service, name) = held.split_once(':').unwrap_or((held, ""));
-            let is_port = |port: &String| port == name || *port == row.port.to_string();
+            let is_port =
+                |port: &String| port == name || port.parse().is_ok_and(|port| crate::net::find::has_port(row, port));
             (service == host || row.address == host) && port.as_ref().is_none_or(is_port)
         };
         let name = |row: &v1::Service| row.name.strip_suffix(" (external)").unwrap_or(&row.name).to_owned();

@@ -13,6 +13,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
+use skep_netmodel::port_ranges;
 use skep_registry::{FieldError, FieldErrorKind, Object, typed_ref};
 
 use super::holders::{Claims, parse_ip, reported_addresses};
@@ -48,6 +49,7 @@ pub(super) fn check(
         check_pod(admission, attributes, pod, old.and_then(typed_ref))
     } else if let Some(service) = typed_ref::<Service>(new) {
         check_service(admission, attributes, service, old.and_then(typed_ref))
+            .and_then(|()| check_port_ranges(admission, service, old.and_then(typed_ref)))
     } else if let Some(node) = typed_ref::<Node>(new).filter(|_| attributes.request.user.node().is_some()) {
         let held = old.and_then(typed_ref).map(Claims::of).unwrap_or_default();
         check_pod_cidrs(admission, node, &held)?;
@@ -142,6 +144,22 @@ fn check_service(
         }
     }
     Ok(())
+}
+
+/// A range would take the ports of a machine's own servers. Nodes do not know all such addresses.
+fn check_port_ranges(admission: &Admission, new: &Service, old: Option<&Service>) -> Result<(), String> {
+    let ranges = port_ranges(new).unwrap_or_default();
+    if ranges.is_empty() {
+        return Ok(());
+    }
+    let kept = old.filter(|old| port_ranges(old).is_ok_and(|old| old == ranges)).map(balancer_ips).unwrap_or_default();
+    let (servers, _) = api_endpoints(admission);
+    let is_of_machine = |ip: &&IpAddr| servers.contains(ip) || !admission.holders.nodes.holders(**ip).is_empty();
+    balancer_ips(new).difference(&kept).find(is_of_machine).map_or(Ok(()), |ip| {
+        Err(format!(
+            "status.loadBalancer.ingress: {ip} belongs to a node or a server; port ranges need another address"
+        ))
+    })
 }
 
 fn is_used_elsewhere(

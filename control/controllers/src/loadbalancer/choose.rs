@@ -122,12 +122,22 @@ fn conflict(service: &Service, other: &Service) -> Option<&'static str> {
         let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
         ports.map(|port| (port.port, port.protocol.clone().unwrap_or_else(|| "TCP".to_owned()))).collect()
     };
+    let covers = |one: &Service, other: &Service| {
+        let [own, others] = [one, other].map(|it| skep_balancing::port_ranges(it).unwrap_or_default());
+        let listed = ports(other);
+        own.iter().any(|it| {
+            others.iter().any(|other| it.overlaps(other))
+                || listed.iter().any(|(port, protocol)| protocol == it.protocol && it.range.contains(*port))
+        })
+    };
     let key = annotation(service, SHARED);
     if key.is_none() || key != annotation(other, SHARED) {
         Some("another Service, and they do not have the same sharing key")
     } else if is_local(service) || is_local(other) {
         // Their backends may be on different nodes, and only one node can announce an address.
         Some("another Service, and one of them has the externalTrafficPolicy Local")
+    } else if covers(service, other) || covers(other, service) {
+        Some("another Service, and the port range of one has ports of the other")
     } else {
         (!ports(service).is_disjoint(&ports(other))).then_some("another Service with the same port")
     }
@@ -206,6 +216,16 @@ mod tests {
         let pools = [pool("a", json!({"addresses": ["192.0.2.0/29"]}))];
         let typo = service("s", "192.0.2.4", json!({"/metadata/annotations": {REQUESTED: "192.0.2.4x"}}));
         assert_eq!(choose(&typo, &pools, &|_| Vec::new()).given, addresses(&typo));
+    }
+
+    #[test]
+    fn port_ranges_share_an_address_unless_they_overlap() {
+        let with = |port: u16, range: &str| {
+            let annotations = json!({SHARED: "k", skep_balancing::PORT_RANGES: format!("{port}={range}")});
+            service(range, "", json!({"/metadata/annotations": annotations, "/spec/ports": [{"port": port}]}))
+        };
+        let others = [with(81, "200-299"), with(81, "199-299"), with(150, "200-299"), with(81, "1-99")];
+        assert_eq!(others.map(|other| conflict(&with(80, "100-199"), &other).is_some()), [false, true, true, true]);
     }
 
     #[test]

@@ -21,6 +21,8 @@ fn v4(bytes: [u8; 4]) -> Ip {
 struct Host {
     services: RefCell<HashMap<SvcKey, Svc>>,
     rows: RefCell<Vec<Backend>>,
+    /// A range of all ports, at all addresses.
+    range: Cell<Option<RangeTarget>>,
     affinities: RefCell<BTreeMap<AffinityKey, Affinity>>,
     inside: Cell<bool>,
     /// Whether the caller is in the node's network namespace.
@@ -38,6 +40,12 @@ struct Host {
 impl Tables for Host {
     fn service(&self, key: &SvcKey, into: &mut Svc) -> bool {
         self.services.borrow().get(key).map(|frontend| *into = *frontend).is_some()
+    }
+    fn port_range(&self, _: &SvcKey) -> Option<RangeTarget> {
+        self.range.get()
+    }
+    fn is_of_any_node(&self, addr: &Ip) -> bool {
+        self.is_node_address(addr)
     }
     fn backend(&self, row: u32) -> Option<Backend> {
         if let Some((left, writer)) = self.race.get() {
@@ -362,4 +370,21 @@ fn least_connections_evens_out_the_load_for_each_weight() {
     assert!(open.iter().zip([1_000, 1_000, 2_000]).all(|(open, share)| open.abs_diff(share) <= 20), "{open:?}");
     let alone = choose(&host, &key(VIP, 80), Svc { active: 1, ..frontend });
     assert!(matches!(alone, Choice::Backend(Selected { row: 0, .. })));
+}
+
+#[test]
+fn a_range_leads_to_the_listed_port_of_its_own_service() {
+    let host = Host::default();
+    let key = |addr, port| SvcKey { addr, port: Be16::new(port), proto: PROTO_UDP, scope: SCOPE_EXTERNAL };
+    for (addr, port, service) in [(VIP, 80, 1), (NODE, 80, 1), (VIP, 81, 2), (v4([10, 96, 0, 2]), 80, 3)] {
+        host.services.borrow_mut().insert(key(addr, port), Svc { service, ..Svc::default() });
+    }
+    host.range.set(Some(RangeTarget { service: 1, port: Be16::new(80), pad: [0; 2] }));
+    let found = |addr, port| {
+        let mut key = key(addr, port);
+        find(&host, &mut key, &mut Svc::default()).then_some(key.port.get())
+    };
+    assert_eq!([0, 1, 81, 30_000].map(|port| found(VIP, port)), [None, Some(80), Some(81), Some(80)]);
+    assert_eq!([22, 80].map(|port| found(NODE, port)), [None, Some(80)]);
+    assert_eq!(found(v4([10, 96, 0, 2]), 22), None);
 }

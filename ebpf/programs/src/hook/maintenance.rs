@@ -54,7 +54,7 @@ fn ct_import(ctx: TcContext) -> i32 {
         if find_endpoint(&cx.flow.tuple.src, &mut cx.src) || from & REMOTE_PODS != 0 {
             cx.conn.entry.ifindex = 0;
         }
-        track::choose_owners(cx, from, is_node(&cx.flow.tuple.src));
+        track::choose_owners(cx, from, is_node(&cx.flow.tuple.src), cx.flow.tuple.dst_port.to_ne());
         encode(track::add_as_is(cx)).cast_signed()
     };
     // SAFETY: the daemon runs one import at a time.

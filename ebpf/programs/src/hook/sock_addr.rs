@@ -17,7 +17,7 @@ use skep_abi::{
     Tuple, UdpOriginKey, is_daemon_thread,
 };
 use skep_global::global;
-use skep_logic::{Previous, Selected, Selection, find, is_hashed, is_service_address, pick, socket_hash};
+use skep_logic::{Previous, Selected, Selection, find, is_hashed, is_service_address, pick, socket_hash, target_port};
 
 use crate::hook::sock_ops::now_us;
 use crate::maps::{POD_NETNS, SOCK_ORIGIN, SealedMap as _, UDP_ORIGIN, config, count, is_on};
@@ -482,16 +482,23 @@ fn is_daemon() -> bool {
 /// Chooses a backend of the service: the one in `picked` while it is listed, or by the affinity of
 /// the caller's network namespace.
 #[global]
-fn choose_from_service(ctx: *mut bpf_sock_addr, found: &mut FoundService, picked: &mut ChosenBackend) -> Lookup {
+fn choose_from_service(
+    ctx: *mut bpf_sock_addr,
+    dst: &Destination,
+    found: &mut FoundService,
+    picked: &mut ChosenBackend,
+) -> Lookup {
     // SAFETY: the helper reads the context that it is given.
     let client = Ip::of_cookie(unsafe { bpf_get_netns_cookie(ctx.cast()) });
     let mut services = Services::OUTSIDE;
     if is_hashed(&found.picked.frontend, true) {
         services.hash = config().map_or(-1, |config| socket_hash(&found.key, &client, config).into());
     }
-    let last = Previous { known: picked.port.get() != 0, addr: picked.addr, port: picked.port, row: picked.row };
+    let port = if found.key.port == dst.port { picked.port } else { Be16::new(0) };
+    let last = Previous { known: picked.port.get() != 0, addr: picked.addr, port, row: picked.row };
     match pick(&services, &found.key, &mut found.picked, &client, last) {
         Selection::Backend => {
+            found.picked.backend.port = target_port(&found.key, dst.port, &found.picked.backend);
             let Selected { row, backend, frontend } = &found.picked;
             picked.is_previous = picked.port == backend.port && picked.addr == backend.addr;
             (picked.addr, picked.port, picked.service, picked.row) =
@@ -556,7 +563,7 @@ fn choose_backend(ctx: &SockAddrContext, dst: &Destination, chosen: &mut ChosenB
             if dst.proto == PROTO_UDP {
                 find_last_backend(ctx.sock_addr, dst, chosen);
             }
-            choose_from_service(ctx.sock_addr, &mut found, chosen)
+            choose_from_service(ctx.sock_addr, dst, &mut found, chosen)
         }
         other => other,
     }

@@ -102,7 +102,9 @@ pub fn prepare(skb: Skb, cx: &mut Context, kind: u8, is_reply: bool) {
     cx.new.original = if is_reply { cx.flow.tuple.reversed() } else { cx.flow.tuple };
     (cx.new.status, cx.new.verdict, cx.new.acks) = (first_status(&cx.flow, is_reply, cx.now), 0, [0; 2]);
     let from = if cx.is_from_pod() { REMOTE_PODS } else { remote_flags(&cx.ip.src) };
-    choose_owners(cx, from, !cx.is_inbound() && skb.is_from_host());
+    // All ports of a range have one share.
+    let port = if kind == CtKind::SERVICE.0 { cx.frontend.port } else { cx.flow.tuple.dst_port };
+    choose_owners(cx, from, !cx.is_inbound() && skb.is_from_host(), port.to_ne());
     let ifindex = if cx.is_inbound() && from & REMOTE_PODS == 0 { skb.ifindex() } else { 0 };
     let entry = &mut cx.conn.entry;
     entry.to.set(&cx.new.original);
@@ -113,12 +115,12 @@ pub fn prepare(skb: Skb, cx: &mut Context, kind: u8, is_reply: bool) {
 /// Charges a pod and its namespace for their connections. Other senders are too many, so each of
 /// their destinations has a share. `from` has the sender's [`remote_flags`].
 #[global]
-pub fn choose_owners(cx: &mut Context, from: u32, is_from_host: bool) {
+pub fn choose_owners(cx: &mut Context, from: u32, is_from_host: bool, dst_port: u32) {
     let (tuple, seed) = (&cx.flow.tuple, seed());
     let hash =
         |word: u32, len: u32| ((u64::from(word ^ seed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as u32 * len) >> 16;
     let namespace = |id| OTHER_NODES + 1 + hash(id, GROUPS - OTHER_NODES - 1);
-    let target = tuple.dst.words()[3] ^ tuple.dst_port.to_ne();
+    let target = tuple.dst.words()[3] ^ dst_port;
     let (group, member) = match from {
         _ if cx.is_from_pod() => (namespace(cx.src.namespace), cx.src.ifindex),
         _ if from & REMOTE_PODS != 0 => (namespace(peer(&tuple.src, u64::MAX).namespace), tuple.src.words()[3]),

@@ -1,16 +1,18 @@
 //! The Service tables, for backend selection in `skep-logic`.
 
+use aya_ebpf::btf_maps::lpm_trie::Key;
 use aya_ebpf::cty::c_void;
 use aya_ebpf::helpers::bpf_loop;
 use skep_abi::{
-    Affinity, AffinityKey, Backend, BackendKey, Be16, Ip, MaglevRow, REMOTE_NODE, SCOPE_EXTERNAL, Svc, SvcKey,
+    Affinity, AffinityKey, Backend, BackendKey, Be16, Ip, MaglevRow, PortPrefix, REMOTE_NODE, RangeTarget,
+    SCOPE_EXTERNAL, Svc, SvcKey,
 };
 use skep_global::global;
 use skep_logic::{Previous, Selected, Selection, Tables, find, find_previous, is_same, less_loaded, place, select};
 
 use crate::kernel::{now_ns, random};
-use crate::maps::{AFFINITY, BACKENDS, CONNECTIONS, MAGLEV, SVC, SealedMap as _, config};
-use crate::table::address::{is_node, remote_flags};
+use crate::maps::{AFFINITY, BACKENDS, CONNECTIONS, MAGLEV, PORT_RANGES, SVC, SealedMap as _, config};
+use crate::table::address::{is_node, is_of_stack, remote_flags};
 use crate::table::backend::next_turn;
 
 /// The tables as a client sees them.
@@ -38,6 +40,21 @@ impl Tables for Services {
     #[inline(always)]
     fn has_service(&self, key: &SvcKey) -> bool {
         SVC.contains(*key)
+    }
+
+    #[inline(always)]
+    fn port_range(&self, key: &SvcKey) -> Option<RangeTarget> {
+        let word = read_port_range(key);
+        (word != 0).then_some(RangeTarget {
+            service: (word >> 16) as u32,
+            port: Be16::from_ne(word as u32),
+            pad: [0; 2],
+        })
+    }
+
+    #[inline(always)]
+    fn is_of_any_node(&self, addr: &Ip) -> bool {
+        is_of_stack(addr) || remote_flags(addr) & REMOTE_NODE != 0
     }
 
     #[inline(always)]
@@ -153,6 +170,13 @@ pub fn is_frontend_for_pods(addr: &Ip, port: u32) -> bool {
 #[global]
 fn read_frontend(key: &SvcKey, into: &mut Svc) -> bool {
     SVC.read(*key, into)
+}
+
+/// The service above the port, in one word, which takes none of the caller's stack; 0 is none.
+#[global]
+fn read_port_range(key: &SvcKey) -> i64 {
+    let target = PORT_RANGES.get(&Key::new(PortPrefix::BITS, PortPrefix::of(key).key));
+    target.map_or(0, |target| i64::from(target.service) << 16 | i64::from(target.port.to_ne()))
 }
 
 #[global]

@@ -4,11 +4,13 @@ use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{
-    AFFINITY, Affinity, AffinityKey, BACKENDS, Backend, BackendKey, Config, Ip, MaglevRow, Metric, NAME_SERVICE,
-    NODE_OWN, PROTO_UDP, REMOTE_NODE, SCOPE_EXTERNAL, SVC, SVC_EXTERNAL, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT,
-    SVC_REMOTE_ONLY, SVC_ROUND_ROBIN, Svc, SvcKey,
+    AFFINITY, Affinity, AffinityKey, BACKENDS, Backend, BackendKey, Be16, Config, Ip, MaglevRow, Metric, NAME_SERVICE,
+    NODE_OWN, PORT_RANGES, PROTO_UDP, PortPrefix, REMOTE_NODE, RangeTarget, SCOPE_EXTERNAL, SVC, SVC_EXTERNAL,
+    SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_ROUND_ROBIN, Svc, SvcKey,
 };
-use skep_logic::{Previous, Selected, Selection, Tables, find, is_hashed, is_service_address, pick, socket_hash};
+use skep_logic::{
+    Previous, Selected, Selection, Tables, find, is_hashed, is_service_address, pick, socket_hash, target_port,
+};
 use skep_netmodel::{Algorithm, BackendState, BackendTier};
 use skep_tables::{MapEntry, decode_algorithm, decode_row};
 
@@ -50,6 +52,15 @@ impl Lookup<'_> {
 impl Tables for Lookup<'_> {
     fn service(&self, key: &SvcKey, into: &mut Svc) -> bool {
         self.maps.services.get(key).ok().flatten().map(|frontend| *into = frontend).is_some()
+    }
+
+    fn port_range(&self, key: &SvcKey) -> Option<RangeTarget> {
+        self.maps.port_ranges.get(&PortPrefix::of(key)).ok().flatten()
+    }
+
+    fn is_of_any_node(&self, addr: &Ip) -> bool {
+        self.maps.node_addresses.get(addr).is_ok_and(|kind| kind.is_some())
+            || self.maps.remote_flags(*addr).is_ok_and(|flags| flags & REMOTE_NODE != 0)
     }
 
     fn backend(&self, row: u32) -> Option<Backend> {
@@ -137,6 +148,21 @@ impl Explainer<'_> {
         (frontend.active > 0 && !shares.is_empty()).then(|| step("tiers", &decision, Vec::new()))
     }
 
+    /// A step for a destination that only a port range has.
+    pub(super) fn port_range(&self, to: SocketAddr, proto: u8) -> Option<Step> {
+        let (tables, asked) = (self.lookup(true, false), service_key(to, proto));
+        let target = tables.port_range(&asked).filter(|_| !tables.has_service(&asked))?;
+        let decision = if tables.is_of_any_node(&asked.addr) {
+            "a Service's port range does not apply at the address of a node".to_owned()
+        } else {
+            format!(
+                "port {} is in the range of port {}: it has the same backends, and keeps its number",
+                asked.port, target.port
+            )
+        };
+        Some(step("port range", &decision, vec![entry(PORT_RANGES.name, &asked, &target)]))
+    }
+
     /// Simulates `connect`: returns the possible backends, or the call's error.
     pub(super) fn connect(
         &self,
@@ -206,10 +232,10 @@ impl Explainer<'_> {
             (_, true) => "this client's previous backend".to_owned(),
             (count, false) => format!("one of {count} backends {}", method(&frontend)),
         };
-        let to = SocketAddr::new(backend.addr.into(), backend.port.get());
+        let end = |it: &Backend| SocketAddr::new(it.addr.into(), target_port(&key, Be16::new(port), it).get());
+        let to = end(&backend);
         steps.push(step(at, &format!("Service {}, {how}: {to}", self.service_name(&frontend)), entries));
-        let to = |(_, backend): (u32, Backend)| SocketAddr::new(backend.addr.into(), backend.port.get());
-        Ok(Ok(chosen.into_iter().map(to).collect()))
+        Ok(Ok(chosen.iter().map(|(_, backend)| end(backend)).collect()))
     }
 
     pub(super) fn service_name(&self, frontend: &Svc) -> String {
@@ -260,7 +286,7 @@ pub(super) const fn program(destination: IpAddr) -> &'static str {
 }
 
 fn service_key(to: SocketAddr, proto: u8) -> SvcKey {
-    SvcKey { addr: to.ip().into(), port: skep_abi::Be16::new(to.port()), proto, scope: SCOPE_EXTERNAL }
+    SvcKey { addr: to.ip().into(), port: Be16::new(to.port()), proto, scope: SCOPE_EXTERNAL }
 }
 
 /// The call fails before there is a packet.

@@ -14,7 +14,7 @@ use skep_abi::{
     AFFINITY, ANNOUNCED, Affinity, AffinityKey, BACKENDS, BLOCKS, CONFIG, CONFIG_DEBUG, CONFIG_FOLLOWED,
     CONFIG_WATCHED, CONNTRACK, CT_COUNTS, CT_INDEX, Counter, CtCounts, CtEntry, CtRow, DOMAINS, EGRESS, ENDPOINTS,
     IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MapKind, MapSpec, Metric, NODE_ADDRS, POLICY, POLICY_STATE,
-    POLICY_VERSION, RESOLVED, ROUTE_MTU, SOURCES, SVC, Tuple, WRITES,
+    POLICY_VERSION, PORT_RANGES, RESOLVED, ROUTE_MTU, SOURCES, SVC, Tuple, WRITES,
 };
 
 use crate::error::Context as _;
@@ -31,13 +31,14 @@ use crate::{Error, Inspector};
 const PROGRAMS: [&str; 4] = ["pod_egress", "pod_ingress", "host_ingress", "host_egress"];
 
 /// Maps that programs only read, apart from the time of use in `RESOLVED`.
-const READ: [MapSpec; 19] = [
+const READ: [MapSpec; 20] = [
     ENDPOINTS,
     WRITES,
     SVC,
     BACKENDS,
     MAGLEV,
     SOURCES,
+    PORT_RANGES,
     IPCACHE,
     NODE_ADDRS,
     LINKS,

@@ -7,8 +7,8 @@ use aya::Pod;
 use skep_abi::{
     AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, Backend, CONFIG, CONNECTIONS, CONNTRACK, CT_INDEX, CtRow, CtState, DOMAINS,
     EGRESS, ENDPOINTS, FRAGMENTS, FragmentKey, FragmentPorts, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS,
-    MaglevRow, MapKind, MapSpec, NAMES, NODE_ADDRS, POD_NETNS, POLICY, POLICY_STATE, POLICY_VERSION, RESOLVED,
-    ROUTE_MTU, SOURCES, SVC, TRAFFIC, TURNS, TrafficBytes, TrafficKey, UDP_ORIGIN,
+    MaglevRow, MapKind, MapSpec, NAMES, NODE_ADDRS, POD_NETNS, POLICY, POLICY_STATE, POLICY_VERSION, PORT_RANGES,
+    RESOLVED, ROUTE_MTU, SOURCES, SVC, TRAFFIC, TURNS, TrafficBytes, TrafficKey, UDP_ORIGIN,
 };
 use skep_tables::{MapEntry, Show};
 
@@ -32,6 +32,7 @@ impl Inspector {
             CONNECTIONS => list(spec, &maps.connections)?,
             TURNS => list(spec, &maps.turns)?,
             SOURCES => list(spec, &maps.sources)?,
+            PORT_RANGES => list(spec, &maps.port_ranges)?,
             UDP_ORIGIN => list(spec, &maps.udp_origin)?,
             AFFINITY => list(spec, &maps.affinity)?,
             ENDPOINTS => list(spec, &maps.endpoints)?,

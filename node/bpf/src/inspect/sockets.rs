@@ -26,10 +26,16 @@ pub struct RemovedBackend {
     pub service: u32,
     /// The backend's address.
     pub addr: Ip,
-    /// The backend's port.
+    /// The backend's port; 0 for all, if the service has a port range.
     pub port: Be16,
     /// IANA protocol number.
     pub proto: u8,
+}
+
+impl RemovedBackend {
+    pub(crate) fn is_in(self, gone: &HashSet<Self>) -> bool {
+        gone.contains(&self) || gone.contains(&Self { port: Be16::new(0), ..self })
+    }
 }
 
 /// A connected UDP socket.
@@ -51,8 +57,7 @@ impl Inspector {
         }
         let mut stale = Vec::new();
         self.visit_translated(|socket, SockOrigin { backend: addr, backend_port: port, service, .. }| {
-            if peer(&socket) == (addr, port) && gone.contains(&RemovedBackend { service, addr, port, proto: PROTO_TCP })
-            {
+            if peer(&socket) == (addr, port) && (RemovedBackend { service, addr, port, proto: PROTO_TCP }).is_in(gone) {
                 stale.push(socket);
             }
         })?;

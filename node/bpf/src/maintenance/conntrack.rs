@@ -34,7 +34,7 @@ impl Inspector {
         let mut stale = Vec::new();
         self.visit_connections(|_, entry @ CtEntry { to, service, .. }, _| {
             let backend = RemovedBackend { service: *service, addr: to.dst, port: to.dst_port, proto: to.proto };
-            stale.extend((to.proto == PROTO_TCP && gone.contains(&backend)).then_some(*entry));
+            stale.extend((to.proto == PROTO_TCP && backend.is_in(gone)).then_some(*entry));
         })?;
         self.change(stale.into_iter(), |status| CtStatus { flags: status.flags | CT_ENDED, ..status })
     }

@@ -11,7 +11,7 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::{fs, io};
 
 use skep_abi::{
-    Be16, CONFIG_DETACHED, Ip, NODE_OWN, PARKING_PORT, PROTO_UDP, SCOPE_EXTERNAL, SvcKey, is_daemon_thread,
+    Be16, CONFIG_DETACHED, Ip, NODE_OWN, PARKING_PORT, PROTO_UDP, PortPrefix, SCOPE_EXTERNAL, SvcKey, is_daemon_thread,
 };
 
 use crate::error::Context as _;
@@ -35,7 +35,7 @@ impl Inspector {
         let dead: HashSet<(Ip, Be16)> = removed.chain(parking).collect();
         let mut stale = Vec::new();
         for (socket, peer) in connected_udp().context(|| "list UDP sockets".to_owned())? {
-            if dead.contains(&peer) || self.is_udp_frontend(peer)? {
+            if dead.contains(&peer) || dead.contains(&(peer.0, Be16::new(0))) || self.is_udp_frontend(peer)? {
                 stale.push(socket);
             }
         }
@@ -43,9 +43,12 @@ impl Inspector {
     }
 
     fn is_udp_frontend(&self, (addr, port): (Ip, Be16)) -> Result<bool, Error> {
-        let service = |addr| self.maps.services.get(&SvcKey { addr, port, proto: PROTO_UDP, scope: SCOPE_EXTERNAL });
+        let key = SvcKey { addr, port, proto: PROTO_UDP, scope: SCOPE_EXTERNAL };
+        let service = |addr| self.maps.services.get(&SvcKey { addr, ..key });
         let is_node = self.maps.node_addresses.get(&addr)? == Some(NODE_OWN);
-        Ok(service(addr)?.is_some() || (is_node && service(addr.any())?.is_some()))
+        Ok(service(addr)?.is_some()
+            || (is_node && service(addr.any())?.is_some())
+            || self.maps.port_ranges.get(&PortPrefix::of(&key))?.is_some())
     }
 }
 

@@ -13,6 +13,8 @@ use tokio_util::sync::CancellationToken;
 pub(super) struct NodeState {
     /// The zone.
     pub(super) zone: Option<String>,
+    /// The addresses in its status.
+    pub(super) addresses: Vec<std::net::IpAddr>,
     /// Whether load balancers should send new connections to it.
     pub(super) eligible: bool,
     /// Whether it has the administrator's label.

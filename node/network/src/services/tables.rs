@@ -159,6 +159,16 @@ impl ServiceTables {
         desired.ports(service).find(|spec| may_eject(spec, backend)).map(|spec| Arc::clone(desired.as_written(spec)))
     }
 
+    /// The backend to probe for a connection to `end`. A closed port of a range is no failure, so
+    /// the listed port stands in for it.
+    pub(crate) fn probed(&self, service: &ObjectName, end: SocketAddr) -> Option<SocketAddr> {
+        let listed = self.ejecting(service, end).map(|_| end);
+        listed.or_else(|| {
+            let of_range = |spec: &Arc<ServiceSpec>| spec.range_backend(end).filter(|it| may_eject(spec, *it));
+            self.desired().as_ref()?.ports(service).find_map(of_range)
+        })
+    }
+
     /// Records that a backend has failed, or with `None` that it has recovered.
     pub(crate) fn set_failure(&self, service: &ObjectName, backend: SocketAddr, failure: Option<Ejection>) {
         self.adjust(

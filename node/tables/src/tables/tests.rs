@@ -54,6 +54,7 @@ struct Kernel {
     tables: Vec<MaglevRow>,
     names: BTreeMap<u32, String>,
     sources: BTreeSet<SourcePrefix>,
+    port_ranges: BTreeMap<skep_abi::PortPrefix, skep_abi::RangeTarget>,
 }
 
 impl Kernel {
@@ -83,6 +84,10 @@ impl Kernel {
         }
         self.sources.extend(&plan.sources);
         self.frontends.extend(plan.frontends.iter().copied());
+        self.port_ranges.extend(plan.port_ranges.iter().copied());
+        for key in &plan.removed_port_ranges {
+            assert!(self.port_ranges.remove(key).is_some());
+        }
         for key in &plan.removed_frontends {
             assert!(self.frontends.remove(key).is_some());
         }
@@ -102,6 +107,7 @@ impl Kernel {
             tables: self.tables.clone(),
             names: self.names.clone().into_iter().collect(),
             sources: self.sources.iter().copied().collect(),
+            port_ranges: self.port_ranges.clone().into_iter().collect(),
         }
     }
 

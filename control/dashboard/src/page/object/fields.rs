@@ -43,6 +43,7 @@ fn fields(plural: &str) -> &'static [Field] {
         "services" => &[
             ("Type", "/spec/type"),
             ("Cluster IP", "/spec/clusterIP"),
+            ("Port ranges", "/metadata/annotations/service.skep.io~1port-ranges"),
             ("External name", "/spec/externalName"),
             ("Session affinity", "/spec/sessionAffinity"),
         ],

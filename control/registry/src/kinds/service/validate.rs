@@ -295,6 +295,11 @@ pub(super) fn balancing(errors: &mut Errors, new: &Service, old: Option<&Service
     };
     let stored = old.map(invalid).unwrap_or_default();
     invalid(new).iter().filter(|one| !stored.contains(one)).for_each(|one| errors.invalid_annotation(one));
+    if let Err(one) = skep_balancing::port_ranges(new)
+        && old.is_none_or(|old| skep_balancing::port_ranges(old).as_ref() != Err(&one))
+    {
+        errors.invalid_annotation(&one);
+    }
     let invalid = |service: &Service| skep_balancing::sleep::Settings::parse(service).err();
     if let Some(one) = invalid(new).filter(|one| old.and_then(invalid).as_ref() != Some(one)) {
         errors.invalid_annotation(&one);

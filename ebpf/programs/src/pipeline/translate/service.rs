@@ -3,15 +3,16 @@
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use skep_abi::{
-    CONFIG_DRAINING, CONFIG_FOREIGN, CONFIG_INHERITS, CONFIG_JOINING, CONFIG_WATCHED, CT_COUNTED, CT_ENDED, CT_ONE_WAY,
-    CT_SNAT, CtKind, FLOW_FORWARDED, FLOW_REFUSED, Metric, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, REASON_UNKNOWN_BACKEND,
-    REASON_UNKNOWN_PORT, REMOTE_NODE, REMOTE_PODS, SCOPE_EXTERNAL, SVC_DSR, SVC_EXTERNAL, SVC_EXTERNAL_IP,
-    SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_SOURCES, SVC_TWO_SCOPES, Source, SvcKey, TcProgram,
+    Be16, CONFIG_DRAINING, CONFIG_FOREIGN, CONFIG_INHERITS, CONFIG_JOINING, CONFIG_WATCHED, CT_COUNTED, CT_ENDED,
+    CT_ONE_WAY, CT_SNAT, CtKind, FLOW_FORWARDED, FLOW_REFUSED, Metric, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP,
+    REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, REMOTE_NODE, REMOTE_PODS, SCOPE_EXTERNAL, SVC_DSR, SVC_EXTERNAL,
+    SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_SOURCES, SVC_TWO_SCOPES, Source,
+    SvcKey, TcProgram,
 };
 use skep_global::global;
 use skep_logic::{
     Cause, Part, Previous, Selection, Transport, find, find_internal, flow_hash, hashed_port, is_certain, is_hashed,
-    is_in_place, is_service_address, pick,
+    is_in_place, is_service_address, pick, target_port,
 };
 
 use crate::context::Context;
@@ -249,7 +250,8 @@ fn previous(cx: &Context) -> Previous {
     let entry = &cx.conn.entry;
     let known = !cx.conn.is(CtKind::NONE) && entry.service == cx.picked.frontend.service;
     let row = if known { cx.conn.with_row(|row| row.backend) } else { 0 };
-    Previous { known, addr: entry.to.dst, port: entry.to.dst_port, row }
+    let port = if cx.frontend.port == cx.flow.tuple.dst_port { entry.to.dst_port } else { Be16::new(0) };
+    Previous { known, addr: entry.to.dst, port, row }
 }
 
 /// Whether the Service still admits the packet's client, and lists its backend in the same row.
@@ -269,6 +271,7 @@ fn pick_backend(cx: &mut Context) -> Lookup {
         return Lookup::UnknownBackend;
     }
     let selection = pick(&services, &cx.frontend, &mut cx.picked, &tuple.src, last);
+    cx.picked.backend.port = target_port(&cx.frontend, tuple.dst_port, &cx.picked.backend);
     let (backend, to) = (&cx.picked.backend, &cx.conn.entry.to);
     match selection {
         Selection::Backend if last.known && to.dst == backend.addr && to.dst_port == backend.port => {

@@ -1,0 +1,109 @@
+//! Claims of port ranges at load balancer addresses. A range loses to that of an older Service, and
+//! wins over external IPs. Ports that a load balancer lists are served inside any range.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+
+use skep_balancing::PORT_RANGES;
+
+use super::{Claims, Key};
+use crate::{Cause, ObjectName, PortName, PortRange, Problem, Protocol, ServiceSpec};
+
+/// Port ranges of one protocol at one load balancer address. Those of younger Services apply only
+/// at their cluster IPs, and the Services get an Event.
+#[doc(alias = "limit")]
+const ADDRESS_PORT_RANGES_MAX: usize = 256;
+
+type Place = (IpAddr, Protocol);
+/// The creation time in seconds, the Service and its range.
+type Claim = (i64, ObjectName, PortRange);
+
+#[derive(Debug, Default)]
+pub(super) struct RangeClaims {
+    claims: HashMap<Place, BTreeSet<Claim>>,
+    by_owner: HashMap<ObjectName, BTreeSet<(Place, Claim)>>,
+}
+
+impl RangeClaims {
+    /// Whether the range of another Service has a port.
+    pub(super) fn covers(&self, owner: &ObjectName, (ip, port, protocol): Key) -> bool {
+        self.at((ip, protocol)).any(|(_, other, range)| range.contains(port) && other != owner)
+    }
+
+    fn at(&self, place: Place) -> impl Iterator<Item = &Claim> {
+        self.claims.get(&place).into_iter().flatten().take(ADDRESS_PORT_RANGES_MAX)
+    }
+
+    fn refusal(&self, owner: &ObjectName, (ip, protocol): Place, range: PortRange) -> Option<Cause> {
+        match self.at((ip, protocol)).find(|(.., other)| other.overlaps(range)) {
+            Some((_, first, _)) if first == owner => None,
+            Some(_) => Some(Cause::Taken(format!("a part of {range}/{protocol} at {ip}"))),
+            None => Some(Cause::Limit(format!(
+                "{ip} has more than {ADDRESS_PORT_RANGES_MAX} port ranges; {range} applies only at the cluster IP"
+            ))),
+        }
+    }
+}
+
+impl Claims {
+    /// Replaces the claims of an owner's ranges, and confines those that lose to the cluster IP.
+    /// Returns the other owners that may gain or lose.
+    pub(crate) fn set_ranges(
+        &mut self,
+        (owner, created_s): (&ObjectName, i64),
+        specs: &mut BTreeMap<PortName, ServiceSpec>,
+        node: &[IpAddr],
+        problems: &mut Vec<Problem>,
+    ) -> BTreeSet<ObjectName> {
+        let claim = |(place, range)| (place, (created_s, owner.clone(), range));
+        let wanted: BTreeSet<(Place, Claim)> = specs.values().flat_map(claimed).map(claim).collect();
+        let (former, mut others) = (self.ranges.by_owner.remove(owner).unwrap_or_default(), BTreeSet::new());
+        for change @ (place, claim) in wanted.symmetric_difference(&former) {
+            let all = self.ranges.claims.entry(*place).or_default();
+            all.insert(claim.clone());
+            // This one is beyond the limit only while the claim exists.
+            let displaced = all.iter().nth(ADDRESS_PORT_RANGES_MAX).cloned();
+            if !wanted.contains(change) {
+                all.remove(claim);
+            }
+            if all.is_empty() {
+                self.ranges.claims.remove(place);
+            }
+            for (_, name, range) in displaced.iter().chain([claim]) {
+                others.extend(self.rivals(*place, *range).chain([name]).filter(|other| *other != owner).cloned());
+            }
+        }
+        if !wanted.is_empty() {
+            self.ranges.by_owner.insert(owner.clone(), wanted);
+        }
+        for spec in specs.values_mut() {
+            // Such a load balancer also has the other nodes' addresses, which may be unknown here.
+            let at_node = claimed(spec).find(|((ip, _), _)| node.contains(ip)).map(|((ip, _), range)| {
+                Cause::LocalLimit(format!("{ip} belongs to a node; {range} applies only at the cluster IP"))
+            });
+            let cause = at_node.or_else(|| claimed(spec).find_map(|(at, range)| self.ranges.refusal(owner, at, range)));
+            spec.options.is_range_internal = cause.is_some();
+            let problem =
+                |cause| Problem::limit("Service", owner, &format!("metadata.annotations[{PORT_RANGES}]"), cause);
+            problems.extend(cause.map(problem));
+        }
+        others
+    }
+
+    /// The Services that claim a range.
+    pub(crate) fn range_owners(&self) -> BTreeSet<ObjectName> {
+        self.ranges.by_owner.keys().cloned().collect()
+    }
+
+    /// The owners of ranges and single ports that a range may affect.
+    fn rivals(&self, place @ (ip, _): Place, range: PortRange) -> impl Iterator<Item = &ObjectName> {
+        let ranges = self.ranges.at(place).filter(move |(.., other)| other.overlaps(range)).map(|(_, name, _)| name);
+        let ports = self.claimants.range((ip, range.first, Protocol::Tcp)..=(ip, range.last, Protocol::Sctp));
+        ranges.chain(ports.filter_map(|(_, claimants)| claimants.first()).map(|(_, name)| name))
+    }
+}
+
+fn claimed(spec: &ServiceSpec) -> impl Iterator<Item = (Place, PortRange)> {
+    let external = spec.ranges().filter(|(frontend, ..)| !frontend.address.is_internal());
+    external.map(|(_, ip, range)| ((ip.to_canonical(), spec.protocol), range))
+}
