@@ -179,8 +179,11 @@ fn obstacle(service: &Service) -> Option<&'static str> {
         Some("must not be set without a cluster IP, at which connections wait")
     } else if spec.selector.as_ref().is_none_or(BTreeMap::is_empty) {
         Some("must not be set without spec.selector")
-    } else if spec.internal_traffic_policy.as_deref() == Some("Local") {
-        Some("must not be set if spec.internalTrafficPolicy is Local, since the pods may start on other nodes")
+    } else if [&spec.internal_traffic_policy, &spec.external_traffic_policy]
+        .iter()
+        .any(|it| it.as_deref() == Some("Local"))
+    {
+        Some("must not be set if internalTrafficPolicy or externalTrafficPolicy is Local")
     } else {
         None
     }

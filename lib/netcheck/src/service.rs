@@ -2,6 +2,7 @@
 
 mod ports;
 mod readiness;
+mod sleep;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -60,6 +61,9 @@ fn backends<'a>(
     let namespace = &service.metadata.namespace;
     if !index.cluster.knows(Kind::Pod, namespace) {
         return Vec::new();
+    }
+    if let Some(problem) = sleep::check(index, service, selector) {
+        return vec![problem];
     }
     let selected = index.select(namespace, selector).filter(|pod| !std::ptr::eq(*pod, &index.cluster.dns));
     let (pods, others): (Vec<&Pod>, Vec<&Pod>) = selected.partition(|pod| pod.is_active());
@@ -180,7 +184,7 @@ fn load_balancer(index: &Index<'_>, Service { metadata, spec, status }: &Service
     if spec.type_.as_deref() != Some("LoadBalancer") || assigned.is_some() || external.is_some() {
         return None;
     }
-    let refusal = status.conditions.iter().flatten().find(|condition| condition.status == "False");
+    let refusal = status.conditions.iter().flatten().find(|it| it.status == "False" && it.type_ != "Asleep");
     let why = refusal.map(|condition| format!(": {}", condition.message)).unwrap_or_default();
     let remedy = match spec.load_balancer_class.as_deref() {
         None | Some("skep.io/load-balancer") => {

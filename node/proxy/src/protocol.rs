@@ -53,8 +53,8 @@ pub enum Input {
     Part(String, Option<Box<Part>>),
     /// Sets the endpoints of a Service, by `namespace/name`.
     Endpoints(String, Ports),
-    /// The same for a Service that scales to zero: its cluster IP, and the seconds that a connection
-    /// may wait there.
+    /// The same for a Service that scales to zero: its cluster IP, and the seconds that a
+    /// connection may wait there.
     Frontends(String, Ports, u32),
     /// Adds an address of the cluster, or with `false` removes it.
     Address(ClusterAddress, bool),

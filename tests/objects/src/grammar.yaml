@@ -88,6 +88,7 @@ annotations:
       - {backup: <name>}
       - {removed-backends: keep|reset, outlier-detection: enabled|disabled}
       - {slow-start-seconds: <number>}
+      - {idle-seconds: <number>, scale-target: deployment/<name>, wake-timeout-seconds: <number>}
       # Nodes also get unknown annotations with this prefix.
       - {x: <any>}
       - {load-balancer-ips: <addresses>, load-balancer-sharing-key: <name>}

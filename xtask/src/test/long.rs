@@ -11,11 +11,11 @@ const END_TO_END: [&str; 7] = [
      | test(/^network_policy_denies/) | test(cluster_policy::a_domain_name) | test(devices::containers_get) \
      | test(dns::names_outlive) | test(faults::a_cluster_whose) | test(/^fleet::(nodes_outlive|a_services_port)/) \
      | test(ingress::proxies_outlive) | test(inspect::tables_are_read) | test(layer2::another_node) \
-     | test(/^outage::/)",
+     | test(/^outage::/) | test(scale_to_zero::restarts)",
     // These replace or revoke its credentials.
     "test(/^rotation::/) | test(/^security::a_(revoked|restore)/) | test(fleet::joining)",
     // These fill its disk, its memory or its CPUs.
-    "test(/^faults::.*full_disk/) | test(/^(room|pods::containers)::/)",
+    "test(/^faults::.*full_disk/) | test(/^(room|pods::containers)::/) | test(scale_to_zero::two_hundred)",
     // These start it with other flags, or with another clock.
     "test(/^(clock|clouds|conntrack|http_proxy)::/) | test(/^policy_preview::a_(node_)?policy/) | test(dns::every_pod) \
      | test(ingress::auth_urls_reach)",

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::ResourceExt as _;
 use serde::Serialize;
-use skep_netmodel::{Cause, Model, NodeIdentity, ServiceTranslation};
+use skep_netmodel::{Cause, Model, NodeIdentity, ServiceTranslation, sleep};
 
 use self::Severity::{Error, Warning};
 
@@ -81,6 +81,8 @@ impl Findings {
         for key in service.annotations().keys() {
             if key.starts_with("service.skep.io/load-balancer-") {
                 warn("NotSupported", &format!("{key} has no effect: the service proxy assigns no addresses"));
+            } else if [sleep::IDLE, sleep::TARGET, sleep::WAKE_TIMEOUT].contains(&key.as_str()) {
+                warn("NotSupported", &format!("{key} has no effect without Skep's server"));
             } else if key.starts_with("service.skep.io/") {
                 warn("Annotation", &format!("Skep will read {key}, which kube-proxy ignores"));
             }

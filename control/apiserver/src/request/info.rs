@@ -55,8 +55,8 @@ impl RequestInfo {
         }
     }
 
-    /// The subresource to authorize. Node volumes have their own, so that the permission does not
-    /// cover the whole kubelet API, as `nodes/proxy` does.
+    /// The subresource to authorize. A node's volumes and activity have their own, so that the
+    /// permission does not cover the whole kubelet API, as `nodes/proxy` does.
     pub(crate) fn permission(&self) -> &str {
         let subresource = self.subresource.as_deref().unwrap_or_default();
         // A name with a port may lead to another server of the node.

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::ResourceExt as _;
-use skep_balancing::{WEIGHTS, format_weights};
+use skep_balancing::{WEIGHTS, format_weights, sleep};
 use skep_httproute::{NAMESPACE, Socket};
 
 use super::caches::{Caches, MADE};
@@ -164,6 +164,8 @@ fn port_name(port: u16, protocol: &str) -> Option<String> {
 fn service(key: &Key, exposure: &Exposure, external: BTreeSet<String>) -> Service {
     let (mut metadata, is_forwarding) = (key.mark(&service_key(key)), !exposure.forwarded.is_empty());
     let mut annotations = exposure.annotations.clone();
+    // These would be authorized with the controller's permissions.
+    annotations.retain(|key, _| ![sleep::IDLE, sleep::TARGET, sleep::WAKE_TIMEOUT].contains(&key.as_str()));
     annotations.extend(is_forwarding.then(|| (FORWARDS.to_owned(), "true".to_owned())));
     let keys = exposure.labels.keys().chain(annotations.keys()).map(String::as_str).collect::<Vec<_>>().join(",");
     annotations.extend(metadata.annotations.take().into_iter().flatten().chain([(KEYS.to_owned(), keys)]));

@@ -38,6 +38,11 @@ healthy:
   foreign: {Ingress: {metadata: &snippet {annotations: {nginx.ingress.kubernetes.io/server-snippet: "deny all;"}}, spec: {ingressClassName: other}}}
   idle: {Pod: null, EndpointSlice: {endpoints: null, ports: null}, Deployment: {spec: {replicas: 0}}, Ingress: {}, NetworkPolicy: {}}
   idle-member: {Pod: null, StatefulSet: {}, Service: {spec: {selector: {statefulset.kubernetes.io/pod-name: NAME-0}}}}
+  asleep:
+    Pod: null
+    Deployment: {spec: {replicas: 0}}
+    Service: &asleep
+      status: {conditions: [{type: Asleep, status: "True", reason: Asleep, message: deployments.apps/NAME, lastTransitionTime: "2026-01-01T11:00:00Z"}]}
   nightly: {Pod: null, CronJob: {}, NetworkPolicy: {}}
   recreating: {Pod: {metadata: {deletionTimestamp: &recent "2026-01-01T11:59:55Z"}}, Deployment: {}}
   starting: {Pod: {status: {conditions: [], containerStatuses: [{name: main, state: {running: {startedAt: *recent}}}]}}}

@@ -47,6 +47,7 @@ mod rollouts;
 mod room;
 mod rotation;
 mod runtime;
+mod scale_to_zero;
 mod scheduling;
 mod schema;
 mod security;

@@ -21,7 +21,7 @@ const SOON: Duration = Duration::from_secs(50);
 
 /// Runs a shell script in a pod's or a node's network namespace. Returns its output, or nothing if
 /// it fails.
-fn script(test: &TestFleet, node: &str, pod: Option<&str>, script: &str) -> Result<String> {
+pub(crate) fn script(test: &TestFleet, node: &str, pod: Option<&str>, script: &str) -> Result<String> {
     let mut command = match pod {
         None => test.fleet.on_node(node, "bash")?,
         Some(pod) => {

@@ -46,6 +46,8 @@ fn fields(plural: &str) -> &'static [Field] {
             ("Port ranges", "/metadata/annotations/service.skep.io~1port-ranges"),
             ("External name", "/spec/externalName"),
             ("Session affinity", "/spec/sessionAffinity"),
+            ("Scales to zero", "/metadata/annotations/service.skep.io~1scale-target"),
+            ("Idle seconds", "/metadata/annotations/service.skep.io~1idle-seconds"),
         ],
         "persistentvolumeclaims" => &[
             ("Capacity", "/status/capacity/storage"),

@@ -1,0 +1,187 @@
+//! Idle Services go to sleep, and a connection wakes them.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+use skep_e2e::TestFleet;
+use skep_testkit::fleet::Options;
+
+use crate::fleet::echo;
+use crate::services::script;
+
+const EXAMPLE: &str = include_str!("../../../../deploy/examples/scale-to-zero.yaml");
+
+/// Selects a label that only the template has, and a port by its name.
+const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web}, spec: \
+    {podSelector: {matchLabels: {tier: web}}, \
+    ingress: [{from: [{podSelector: {matchLabels: {reader: 'yes'}}}], ports: [{port: http}]}]}}";
+
+/// A cluster with the pods `client-0` and `client-1` on its two nodes.
+struct Stage(TestFleet);
+
+impl Stage {
+    fn new(test: TestFleet) -> Result<Self> {
+        for (index, node) in test.fleet.nodes().iter().enumerate() {
+            test.apply(&echo(&format!("client-{index}"), node, ""))?;
+        }
+        let stage = Self(test);
+        stage.kubectl("wait --for=condition=Ready pods --all --timeout=60s").map(|_| stage)
+    }
+
+    fn kubectl(&self, line: &str) -> Result<String> {
+        self.0.fleet.kubectl(&Vec::from_iter(line.split(' ')))
+    }
+
+    /// Applies the example with pods that end at SIGTERM. Returns the cluster IP.
+    fn add(&self, name: &str) -> Result<String> {
+        let manifest = EXAMPLE.replace("wiki", name).replace("\"60\"", "\"1\"");
+        self.0.apply(&manifest.replace("[serve]", "[serve, --drain-ms=0]"))?;
+        self.kubectl(&format!("get service {name} -o jsonpath={{.spec.clusterIP}}"))
+    }
+
+    /// Runs a script in a client pod for 0 and 1, and on a node for 2 and 3.
+    fn run(&self, client: usize, text: &str) -> Result<String> {
+        script(&self.0, &self.0.fleet.nodes()[client % 2], ["client-0", "client-1"].get(client).copied(), text)
+    }
+
+    /// One attempt. The error has the client's message.
+    fn get(&self, client: usize, host: &str) -> Result<Value> {
+        let text = self.run(client, &format!("timeout 90 busybox wget -q -O - http://{host}/ 2>&1; true"))?;
+        serde_json::from_str(&text).with_context(|| format!("client {client} got {text:?} from {host}"))
+    }
+
+    fn wait_asleep(&self) -> Result<()> {
+        self.0.wait_for(&["pods", "-l", "app=wiki", "-o", "name"], str::is_empty)?;
+        self.kubectl("wait --for=condition=Asleep service/wiki --timeout=60s").map(drop)
+    }
+
+    fn wait_for_event(&self, reason: &str) -> Result<String> {
+        self.0.wait_for(&["events", "--field-selector", &format!("reason={reason}")], |text| text.contains(reason))
+    }
+}
+
+#[test]
+fn a_connection_wakes_a_service_unless_a_policy_denies_it() -> Result<()> {
+    let stage = Stage::new(TestFleet::in_turn()?)?;
+    let (ip, fleet) = (stage.add("wiki")?, &stage.0.fleet);
+    stage.kubectl("create ingress wiki --class=skep --rule=/*=wiki:80")?;
+    stage.kubectl("label pod client-1 reader=yes")?;
+    stage.0.apply(POLICY)?;
+    only_who_may_scale_may_change_it(&stage)?;
+    stage.wait_asleep()?;
+
+    let generation = || stage.kubectl("get deployment wiki -o jsonpath={.metadata.generation}");
+    let before = generation()?;
+    assert_eq!(stage.run(0, &format!("timeout 2 busybox wget -q -O - http://{ip}/"))?, "");
+    assert_eq!(generation()?, before);
+    let (answer, own) = (stage.get(1, &ip)?, stage.kubectl("get pod client-1 -o jsonpath={.status.podIP}")?);
+    assert!(answer["client"].to_string().contains(&own), "{answer}");
+    stage.kubectl("delete networkpolicy web")?;
+
+    stage.kubectl(r#"patch service wiki -p {"spec":{"type":"NodePort"}}"#)?;
+    let node_port = stage.kubectl("get service wiki -o jsonpath={.spec.ports[0].nodePort}")?;
+    for port in [node_port.as_str(), "80"] {
+        stage.wait_asleep()?;
+        let url = format!("http://{}:{port}/name", fleet.address(&fleet.nodes()[0])?);
+        let output = fleet.router().command("timeout")?.args(["60", "busybox", "wget", "-qO-", &url]).output()?;
+        assert!(output.stdout.starts_with(b"wiki-"), "{url}: {output:?}");
+    }
+
+    stage.wait_asleep()?;
+    stage
+        .kubectl(r#"patch deployment wiki -p {"spec":{"replicas":2,"template":{"spec":{"schedulerName":"none"}}}}"#)?;
+    stage.kubectl("annotate service wiki service.skep.io/wake-timeout-seconds=2")?;
+    fleet.skep(&["net", "wait", "service", "default/wiki"])?;
+    let error = stage.get(2, &ip).unwrap_err().to_string();
+    assert!(error.contains("refused"), "{error}");
+    stage.wait_for_event("WakeTimedOut")?;
+
+    stage.wait_asleep()?;
+    let keys = ["idle-seconds", "scale-target", "wake-timeout-seconds"].map(|key| format!("service.skep.io/{key}-"));
+    stage.kubectl(&format!("annotate service wiki {}", keys.join(" ")))?;
+    stage.0.wait_for(&["service", "wiki", "-o", "jsonpath={.status.conditions}"], str::is_empty)?;
+    assert_eq!(stage.kubectl("get deployment wiki -o jsonpath={.spec.replicas}")?, "2");
+    Ok(())
+}
+
+fn only_who_may_scale_may_change_it(stage: &Stage) -> Result<()> {
+    stage.kubectl("create role editor --verb=get,patch --resource=services,services/status")?;
+    stage.kubectl("create rolebinding editor --role=editor --user=editor")?;
+    stage.0.wait_for(&["--as=editor", "service", "wiki", "-o", "name"], |name| name.trim() == "service/wiki")?;
+    stage.kubectl("--as=editor label service wiki team=a")?;
+    let forged = r#"{"status":{"conditions":[{"type":"Asleep","message":"deployments.apps/other"}]}}"#;
+    for change in [
+        "annotate --overwrite service wiki service.skep.io/scale-target=deployment/other",
+        "annotate --overwrite service wiki service.skep.io/idle-seconds=2",
+        r#"patch service wiki -p {"spec":{"selector":{"app":"other"}}}"#,
+        &format!("patch service wiki --subresource=status -p {forged}"),
+    ] {
+        let error = format!("{:#}", stage.kubectl(&format!("--as=editor {change}")).unwrap_err());
+        assert!(error.contains("cannot update deployments/scale"), "{change}: {error}");
+    }
+    Ok(())
+}
+
+#[test]
+fn restarts_lose_no_state_and_a_silent_node_counts_as_busy() -> Result<()> {
+    let mut stage = Stage::new(TestFleet::start("e2e-sleep", Options::default())?)?;
+    let (ip, node, server) = (stage.add("wiki")?, stage.0.fleet.nodes().remove(1), stage.0.fleet.servers().remove(0));
+    stage.kubectl(&format!("cordon {node}"))?;
+    stage.wait_asleep()?;
+    stage.0.fleet.kill_node(&node)?;
+    stage.0.fleet.stop_server(&server)?;
+    stage.0.fleet.start_server(&server)?;
+    let first = stage.get(0, &ip)?;
+    assert!(stage.wait_for_event("NodeSilent")?.contains(&node));
+    assert_eq!(stage.get(0, &ip)?["pod"], first["pod"]);
+    stage.0.fleet.start_node(&node, &[])?;
+    stage.wait_asleep()?;
+    stage.get(1, &ip).map(drop)
+}
+
+/// Also prints the time from a pod's readiness, as a watch sees it, to its first response.
+#[test]
+fn two_hundred_cycles_lose_no_connection() -> Result<()> {
+    let stage = &Stage::new(TestFleet::start("e2e-cycles", Options::default())?)?;
+    let ips = (0..5).map(|index| stage.add(&format!("wiki{index}"))).collect::<Result<Vec<_>>>()?;
+    stage.kubectl("wait --for=condition=Asleep --timeout=90s service wiki0 wiki1 wiki2 wiki3 wiki4")?;
+    let format = "jsonpath={.metadata.name} {.status.containerStatuses[0].ready}{'\\n'}";
+    let mut watch =
+        stage.0.fleet.kubectl_command(&["get", "pods", "-w", "-o", format]).stdout(Stdio::piped()).spawn()?;
+    let lines = BufReader::new(watch.stdout.take().context("no output")?).lines().map_while(Result::ok);
+    let seen = thread::spawn(move || Vec::from_iter(lines.map(|line| (line, Instant::now()))));
+    let answered: Vec<_> = thread::scope(|scope| {
+        let clients = Vec::from_iter(ips.iter().map(|ip| scope.spawn(move || cycles(stage, ip, 40))));
+        clients.into_iter().map(|client| client.join().expect("clients return their errors")).collect()
+    });
+    watch.kill().and_then(|()| watch.wait())?;
+    let ready: HashMap<_, _> = seen.join().expect("reading does not panic").into_iter().rev().collect();
+    let answered = answered.into_iter().collect::<Result<Vec<_>>>()?.into_iter().flatten();
+    let delay = |(pod, time): (String, Instant)| Some(time.duration_since(*ready.get(&format!("{pod} true"))?));
+    let mut delays: Vec<Duration> = answered.filter_map(delay).collect();
+    delays.sort_unstable();
+    let percentiles = [50, 90, 99].map(|percent| delays.get(delays.len() * percent / 100));
+    eprintln!("from ready to answered, p50, p90 and p99 of {}: {percentiles:?}", delays.len());
+    Ok(())
+}
+
+/// Sends requests until `count` pods have answered. Returns when each first did.
+fn cycles(stage: &Stage, ip: &str, count: usize) -> Result<HashMap<String, Instant>> {
+    let (mut pods, mut misses) = (HashMap::new(), 0_u64);
+    while pods.len() < count {
+        // Around the end of the idle time, so that requests arrive in each phase.
+        let random = RandomState::new().hash_one(());
+        thread::sleep(Duration::from_millis(1_000 + random % 2_000 + 500 * misses));
+        let (answer, before) = (stage.get(usize::try_from(random >> 62)?, ip)?, pods.len());
+        pods.entry(answer["pod"].as_str().context("no pod")?.to_owned()).or_insert_with(Instant::now);
+        misses = if pods.len() == before { misses + 1 } else { 0 };
+        ensure!(misses < 30, "{ip} does not go to sleep");
+    }
+    Ok(pods)
+}
