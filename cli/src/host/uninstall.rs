@@ -104,6 +104,7 @@ async fn clean(node: &Node, record: &Record) -> Result<()> {
     skep_noded::clean(&options.state_dir, &options.name)?;
     remove_cni_results(Path::new(CNI_RESULTS))?;
     skep_cni::remove_routes().await.context("remove routes")?;
+    skep_noded::remove_wait_device()?;
     skep_cni::remove_overlay(None).await.context("remove the tunnel device")?;
     skep_cni::remove_wireguard().await.context("remove the WireGuard devices")?;
     for address in options.cluster_dns.iter().filter(|_| options.serve_dns) {

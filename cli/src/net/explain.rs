@@ -43,7 +43,7 @@ Examples:
   skep net explain 203.0.113.9 http://shop.example.com/ --resolve 192.0.2.10
   skep net explain --live deploy/cart db:5432
 
-Exit codes: 0 forwarded or redirected, 1 refused or dropped, 3 a node on the path did not answer.";
+Exit codes: 0 forwarded, redirected or waiting, 1 refused or dropped, 3 a node on the path did not answer.";
 
 /// The connection to trace.
 #[derive(Clone, Debug, clap::Args)]
@@ -232,8 +232,9 @@ fn refused(reason: &str, destination: &str) -> v1::Outcome {
 }
 
 fn exit_code(legs: &[Leg]) -> ExitCode {
-    let passes =
-        |leg: &Leg| leg.answer.outcome.iter().any(|it| matches!(it.verdict.as_str(), "forwarded" | "answered"));
+    let passes = |leg: &Leg| {
+        leg.answer.outcome.iter().any(|it| matches!(it.verdict.as_str(), "forwarded" | "answered" | "waits"))
+    };
     match legs.last().and_then(|leg| leg.answer.outcome.as_ref()?.question.as_ref()) {
         _ if !legs.iter().all(passes) => ExitCode::FAILURE,
         Some(_) => ExitCode::from(EXIT_PARTIAL),
@@ -284,6 +285,7 @@ fn sentence(outcome: &v1::Outcome) -> String {
     match outcome.verdict.as_str() {
         "forwarded" if outcome.question.is_some() => format!("sent on to {to}"),
         "forwarded" => format!("forwarded to {to}"),
+        "waits" => format!("waits at {to}, and wakes the Service unless a policy denies the connection"),
         "answered" => format!("answered by the ingress proxy: {}", outcome.reason),
         verdict => format!("{verdict}: {}{policies}, on the way to {to}", outcome.reason),
     }

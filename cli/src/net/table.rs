@@ -130,6 +130,7 @@ pub(super) fn services(rows: &[v1::Service]) -> Text {
         "+ROW",
         "+AFFINITY",
         "+ALGORITHM",
+        "+SLEEP",
         "+SLOTS",
         "+SOURCES",
     ];
@@ -147,6 +148,7 @@ pub(super) fn services(rows: &[v1::Service]) -> Text {
             one.base.to_string(),
             or_zero(one.affinity_timeout_s),
             or_dash(&one.algorithm),
+            or_dash(&one.sleep),
             or_zero(one.maglev_slots),
             or_dash(&one.sources.join(",")),
         ]
@@ -162,7 +164,7 @@ pub(super) fn service_details(rows: &[v1::Service]) -> Text {
         let local = |text: String| if one.id == 0 { String::new() } else { text };
         let _ = writeln!(
             out,
-            "{}  {}/{}  {}, {}{}, {} active{}{}, {} terminating{}{}{}{}{}",
+            "{}  {}/{}  {}, {}{}, {} active{}{}, {} terminating{}{}{}{}{}{}",
             or_dash(&one.name),
             frontend(one),
             one.protocol,
@@ -181,6 +183,7 @@ pub(super) fn service_details(rows: &[v1::Service]) -> Text {
             },
             if one.algorithm.is_empty() { String::new() } else { format!(", {}", one.algorithm) },
             if one.maglev_slots == 0 { String::new() } else { format!(" with {} slots", one.maglev_slots) },
+            if one.sleep.is_empty() { String::new() } else { format!(", scales to zero: {}", one.sleep) },
             if one.sources.is_empty() { String::new() } else { format!(", only from {}", one.sources.join(" ")) },
         );
         let row = |backend: &v1::Backend| {

@@ -67,10 +67,11 @@ pub enum TcProgram {
     HostEgress,
     OverlayIngress,
     OverlayEgress,
+    HostWait,
 }
 
 impl TcProgram {
     /// The names, by number.
-    pub const NAMES: [&str; 6] =
-        ["pod_egress", "pod_ingress", "host_ingress", "host_egress", "overlay_ingress", "overlay_egress"];
+    pub const NAMES: [&str; 7] =
+        ["pod_egress", "pod_ingress", "host_ingress", "host_egress", "overlay_ingress", "overlay_egress", "host_wait"];
 }

@@ -35,6 +35,10 @@ pub mod size {
     pub const ATTEMPTS: usize = 16_384;
     /// `SUSPECTS`, in bytes: one page of the largest size.
     pub const SUSPECTS: usize = 1 << 16;
+    /// `WAITING`, in bytes: some 1,500 SYNs.
+    pub const WAITING: usize = 1 << 18;
+    /// `LAST_USED`. Services whose ids differ by this number keep each other awake.
+    pub const LAST_USED: usize = 1 << 17;
     /// `UDP_ORIGIN`.
     pub const UDP_ORIGIN: usize = 16_384;
     /// `AFFINITY`.
@@ -188,6 +192,10 @@ pub const SOURCES: MapSpec = map::<SourcePrefix, u32>("SOURCES", MapKind::LpmTri
 /// Blocks of ports that share the frontend of another port.
 pub const PORT_RANGES: MapSpec =
     map::<PortPrefix, RangeTarget>("PORT_RANGES", MapKind::LpmTrie, F_NO_PREALLOC, size::PORT_RANGES);
+/// Packets that wait for a service to wake, each after a [`crate::WaitingHeader`].
+pub const WAITING: MapSpec = map::<(), ()>("WAITING", MapKind::RingBuf, 0, size::WAITING);
+/// When each service that scales to zero was last used, in nanoseconds of the monotonic clock.
+pub const LAST_USED: MapSpec = map::<u32, u64>("LAST_USED", MapKind::Array, F_MMAPABLE, size::LAST_USED);
 /// The latest translation of a socket.
 pub const SOCK_ORIGIN: MapSpec = map::<i32, SockOrigin>("SOCK_ORIGIN", MapKind::SkStorage, F_NO_PREALLOC, 0);
 /// Earlier translations of UDP sockets.
@@ -283,7 +291,7 @@ pub const NAMES: MapSpec = map::<NameKey, Name>("NAMES", MapKind::Hash, F_NO_PRE
 pub const LOGS: MapSpec = map::<(), ()>("AYA_LOGS", MapKind::RingBuf, 0, 1 << 17);
 
 /// Every map of a node.
-pub const MAPS: [MapSpec; 50] = [
+pub const MAPS: [MapSpec; 52] = [
     SVC,
     BACKENDS,
     MAGLEV,
@@ -293,6 +301,8 @@ pub const MAPS: [MapSpec; 50] = [
     SUSPECTS,
     SOURCES,
     PORT_RANGES,
+    WAITING,
+    LAST_USED,
     SOCK_ORIGIN,
     UDP_ORIGIN,
     AFFINITY,

@@ -50,6 +50,8 @@ pub enum Metric {
     DropNodeEgressPolicy = 21,
     /// Encryption is required, and a tunnel packet arrived or would have left outside WireGuard.
     DropUnencrypted = 22,
+    /// Too many packets for sleeping Services came at once. TCP retransmits them.
+    DropWaitFull = 23,
     /// A host process was denied binding a port that a Service uses.
     BindRefused = 32,
     /// A `connect` was translated.
@@ -104,6 +106,8 @@ pub enum Metric {
     TrafficNotKept = 88,
     /// A drop by the kernel was not sent to flow watchers, because its pod has too many.
     KernelDropNotReported = 90,
+    /// A packet went to the daemon, to wait for its Service to wake.
+    Waiting = 91,
 }
 
 impl Metric {
@@ -111,7 +115,7 @@ impl Metric {
     pub const ROWS: u32 = 128;
 
     /// Every metric, by number.
-    pub const ALL: [Self; 49] = [
+    pub const ALL: [Self; 51] = [
         Self::DropNoBackend,
         Self::DropBackendRace,
         Self::DropMalformed,
@@ -134,6 +138,7 @@ impl Metric {
         Self::DropNodeIngressPolicy,
         Self::DropNodeEgressPolicy,
         Self::DropUnencrypted,
+        Self::DropWaitFull,
         Self::BindRefused,
         Self::Connect,
         Self::SendMsg,
@@ -161,6 +166,7 @@ impl Metric {
         Self::MapReread,
         Self::TrafficNotKept,
         Self::KernelDropNotReported,
+        Self::Waiting,
     ];
 
     /// The name in tables and metrics.
@@ -188,6 +194,8 @@ impl Metric {
             Self::DropNodeIngressPolicy => "node_ingress_policy",
             Self::DropNodeEgressPolicy => "node_egress_policy",
             Self::DropUnencrypted => "unencrypted",
+            Self::DropWaitFull => "wait_full",
+            Self::Waiting => "waiting",
             Self::BindRefused => "bind_refused",
             Self::Connect => "connect",
             Self::SendMsg => "sendmsg",

@@ -24,7 +24,8 @@ pub struct SockOrigin {
     /// The service.
     pub service: u32,
     /// UDP: last known row of the backend. TCP: when the latest connection began, in microseconds
-    /// of the monotonic clock, of which these are the low 32 bits. The lowest is [`SOCK_COUNTED`].
+    /// of the monotonic clock, of which these are the low 32 bits. The lowest are [`SOCK_COUNTED`]
+    /// and [`crate::SOCK_SLEEPS`].
     pub row: u32,
 }
 

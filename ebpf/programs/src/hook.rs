@@ -11,5 +11,6 @@ mod pod;
 mod sock_addr;
 mod sock_ops;
 mod tc;
+mod wait;
 mod wireguard;
 mod xdp;

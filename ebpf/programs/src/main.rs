@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `hook` | the programs: the stages of each interface, the socket hooks and the tracepoint |
 //! | `pipeline` | the stages: parse, classify, track, translate, enforce, route, deliver |
-//! | `rare` | fragments, rejections and neighbour discovery |
+//! | `rare` | fragments, rejections, waiting packets and neighbour discovery |
 //! | `observe` | flow events, the flow history and stats |
 //! | `context` | what the stages know about a packet |
 //! | `table` | lookups: addresses, Services, policies and connections |

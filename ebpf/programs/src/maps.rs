@@ -8,7 +8,7 @@ use skep_abi::{
     FragmentPorts, Ip, KERNEL_REASONS, KernelLayout, Link, MaglevRow, Metric, Origin, PacketHeader, Peer, PodNetns,
     PolicyEpoch, PolicyKey, PolicyRow, PortKey, RangeTarget, Recent, RecentKey, Remote, Resolved, ResolvedKey,
     RouteKey, RuleKey, Sealed, ServiceStats, SockOrigin, Source, Svc, SvcKey, TrafficBytes, TrafficKey, Tuple,
-    UdpOriginKey, Versioned, WATCHES_MAX, size,
+    UdpOriginKey, Versioned, WATCHES_MAX, WaitingHeader, size,
 };
 
 const NO_PREALLOC: usize = F_NO_PREALLOC as usize;
@@ -34,6 +34,10 @@ pub static SUSPECTS: RingBuf<BackendKey, { size::SUSPECTS }> = RingBuf::new();
 pub static SOURCES: LpmTrie<Source, u32, { size::SOURCES }> = LpmTrie::new();
 #[btf_map]
 pub static PORT_RANGES: LpmTrie<PortKey, RangeTarget, { size::PORT_RANGES }> = LpmTrie::new();
+#[btf_map]
+pub static WAITING: RingBuf<WaitingHeader, { size::WAITING }> = RingBuf::new();
+#[btf_map]
+pub static LAST_USED: Array<u64, { size::LAST_USED }, MMAPABLE> = Array::new();
 #[btf_map]
 pub static SOCK_ORIGIN: SkStorage<SockOrigin> = SkStorage::new();
 #[btf_map]

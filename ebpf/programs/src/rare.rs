@@ -3,3 +3,4 @@
 pub mod answer;
 pub mod fragment;
 pub mod split;
+pub mod wait;

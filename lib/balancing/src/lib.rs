@@ -97,6 +97,8 @@ pub struct Options {
     pub has_backup: bool,
     /// The duration over which a new backend's weight rises, in seconds; 0 is none.
     pub slow_start_s: u32,
+    /// Scale from zero. [`Options::parse`] leaves it out, because it depends on the status too.
+    pub sleep: Option<sleep::Sleep>,
 }
 
 /// An annotation that was ignored.
@@ -151,20 +153,7 @@ impl Options {
         let has_backup = parse_backup(annotations).map_err(|error| invalid.push(error)).is_ok_and(|it| it.is_some());
         let slow_start = annotations.get(SLOW_START).map_or(Ok(0), |value| parse_slow_start(value, algorithm));
         let slow_start_s = slow_start.map_err(|error| invalid.push(error)).unwrap_or(0);
-        (
-            Self {
-                port_range: None,
-                is_range_internal: false,
-                algorithm,
-                dsr,
-                reset,
-                keeps_outliers,
-                prefer,
-                has_backup,
-                slow_start_s,
-            },
-            invalid,
-        )
+        (Self { algorithm, dsr, reset, keeps_outliers, prefer, has_backup, slow_start_s, ..Self::default() }, invalid)
     }
 }
 

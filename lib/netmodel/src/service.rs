@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 
 use crate::problem::{Cause, Problem};
+use crate::sleep::Sleep;
 use crate::spec::{Frontend, FrontendAddress, Protocol, Scope};
 use crate::traffic::Policy;
 use crate::{ObjectName, Options, PortName};
@@ -131,6 +132,7 @@ pub(crate) fn decode_service(service: &Service, name: &ObjectName, problems: &mu
     problems.extend(invalid.into_iter().map(|invalid| Problem::annotation("Service", name, &invalid)));
     let ranges = crate::port_ranges(service).map_err(|it| problems.push(Problem::annotation("Service", name, &it)));
     let range_of = |index| ranges.iter().flatten().find(|it| it.index == index).map(|it| it.range);
+    let options = Options { sleep: Sleep::of(service), ..options };
     let mut ports = Vec::new();
     for (index, port) in spec.ports.iter().flatten().enumerate() {
         let Some(decoded) = decode_port(port, index, name, problems) else { continue };

@@ -105,6 +105,12 @@ impl Replica {
         Self(Arc::new(Shared { node: node.to_owned(), state, marked, partial }))
     }
 
+    /// Whether the readers of a kind have written a revision to the kernel.
+    pub fn has_marked(&self, kind: Kind, revision: u64) -> bool {
+        let is_behind = |cursor: &Cursor| !cursor.is_settled() && cursor.marked < revision;
+        !self.state().cursors.values().any(|cursor| cursor.marks && cursor.kinds.contains(&kind) && is_behind(cursor))
+    }
+
     pub(crate) fn node(&self) -> &str {
         &self.0.node
     }

@@ -11,6 +11,7 @@ pub(crate) mod remote;
 pub(crate) mod route_mtu;
 pub(crate) mod sweep;
 pub(crate) mod takeover;
+pub(crate) mod wait;
 pub(crate) mod watch;
 
 use std::collections::{HashMap, HashSet};

@@ -103,6 +103,8 @@ pub enum Verdict {
     Refused,
     /// The caller gets no answer.
     Dropped,
+    /// The connection waits for its Service to wake.
+    Waits,
 }
 
 impl Verdict {
@@ -112,6 +114,7 @@ impl Verdict {
             Self::Forwarded => "forwarded",
             Self::Refused => "refused",
             Self::Dropped => "dropped",
+            Self::Waits => "waits",
         }
     }
 }

@@ -93,6 +93,7 @@ pub async fn remove_addon(state_dir: &Path) -> Result<()> {
     cni(state_dir).uninstall().context("remove the CNI plugin")?;
     skep_cni::remove_pod_interfaces().await.context("remove the pods' interfaces")?;
     skep_cni::remove_routes().await.context("remove routes")?;
+    skep_bpf::remove_wait_device()?;
     skep_cni::remove_overlay(None).await.context("remove the tunnel device")?;
     skep_cni::remove_wireguard().await.context("remove the WireGuard devices")?;
     restore_sysctls(state_dir).context("restore the sysctls")?;

@@ -17,7 +17,7 @@
 //! the policy loop, the routing loop, the loop for announcements with its election, the loop for
 //! BGP with a task for each session and a thread for each BFD session, the garbage collection of
 //! flows, the loop for the DNS server, the socket's server, and the writer of Events. The service
-//! loop and the policy loop each have a thread.
+//! loop, the policy loop and the loop for connections to sleeping Services each have a thread.
 //!
 //! Channels: each loop reads the replica of the network stream in [`Watches`]. Those for Services,
 //! policy and routing mark the revisions that they have written. Notices reach the writer of
@@ -57,6 +57,7 @@ mod routing;
 mod service_health;
 mod services;
 mod sizes;
+mod sleep;
 mod socket;
 mod stale;
 mod traffic;
@@ -71,6 +72,7 @@ pub use proxy::{
     stand_by, validate_node_name,
 };
 pub use proxy_health::report_ready;
+pub use skep_bpf::remove_wait_device;
 pub use skep_dns::{is_server as is_dns_server, server_main as dns_server_main};
 pub use socket::socket_path;
 pub use watches::Watches;

@@ -24,7 +24,7 @@ use crate::reporter::Reporter;
 use crate::routing::Routing;
 use crate::services::ServiceLoop;
 use crate::watches::Watches;
-use crate::{Options, ZONE, bgp, conntrack, dns, host_ports, policy, proxy_health, services, stale};
+use crate::{Options, ZONE, bgp, conntrack, dns, host_ports, policy, proxy_health, services, sleep, stale};
 
 /// The loops of a node's network while they are started.
 struct Loops<'a> {
@@ -115,6 +115,10 @@ impl Loops<'_> {
         let tables = node.tables.clone().context("the datapath is not open")?;
         let links = node.links.clone().context("the datapath is not open")?;
         services::start_upkeep(&tables, stale::PodNamespaces::Own(network.subscribe()), tasks);
+        let (sleepers, server, replica) = (Arc::clone(&tables), watches.stream.clone(), watches.replica.clone());
+        tasks.spawn("sleep", move |stop| {
+            on_own_thread(sleep::run(Arc::clone(&sleepers), server.clone(), replica.clone(), stop))
+        });
         let (addresses, attachments) = (links.addresses(), network.subscribe());
         tasks.spawn("links", move |stop| Arc::clone(&links).run(stop));
         let identity = NodeIdentity {

@@ -159,6 +159,7 @@ impl NodeNetwork {
         if let Some(network) = self.network.take() {
             report(network.remove_all().await.context("remove pods' interfaces"));
             report(routing::remove_routes(&network).await);
+            report(skep_bpf::remove_wait_device().map_err(Into::into));
             report(dns::remove_addresses(&self.options.dns_addresses).await);
         }
         self.release().await;

@@ -54,7 +54,7 @@ pub use skep_kubelet::{
 pub use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation, wireguard_ports};
 pub use skep_network::{
     Handover, NETWORK_READY_REASON, PROXY_CONDITION, ProxyOptions, ProxyState, SERVING_LABEL, SWITCH_LABEL, Serve,
-    StubDomain, dns_server_main, is_dns_server, report_ready, stand_by, stop_dns_server,
+    StubDomain, dns_server_main, is_dns_server, remove_wait_device, report_ready, stand_by, stop_dns_server,
 };
 
 /// Checks whether this host can run a node. Changes nothing.

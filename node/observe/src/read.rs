@@ -190,6 +190,7 @@ fn service(row: ServiceRow, open: Option<&OpenConnections>) -> v1::Service {
         ejected: row.ejected,
         terminating: row.terminating,
         algorithm: row.algorithm.name().to_owned(),
+        sleep: row.sleep.map_or("", |phase| phase.name()).to_owned(),
         affinity_timeout_s: row.affinity_timeout_s,
         maglev_slots: row.maglev_slots,
         sources: row.sources,

@@ -10,8 +10,9 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use skep_bpf::{Datapath, DebugLines, Error, Inspector, OpenConnections, Surroundings};
 use skep_cni::{Network, WireGuard};
-use skep_netmodel::Observed;
-use tokio::sync::{Mutex, mpsc};
+use skep_netmodel::sleep::Activity;
+use skep_netmodel::{ObjectName, Observed};
+use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
@@ -54,6 +55,8 @@ pub struct InspectService {
     wireguard: Option<Arc<WireGuard>>,
     /// One search for connections at a time, because tenants can cause them.
     observing: Arc<Mutex<()>>,
+    /// One report of activity at a time.
+    polling: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for InspectService {
@@ -93,6 +96,7 @@ impl InspectService {
             dns_dir: None,
             wireguard: None,
             observing: Arc::default(),
+            polling: Arc::new(Semaphore::new(1)),
         }
     }
 
@@ -156,6 +160,18 @@ impl InspectService {
         let verifiers = self.verifiers.clone();
         let count = move || verifiers.iter().filter_map(Weak::upgrade).find_map(|one| one.open_connections());
         self.read(move |kernel| read(kernel, count().as_deref())).await
+    }
+
+    /// See [`Verify::activity`].
+    pub(crate) async fn activity(&self, services: Vec<ObjectName>) -> Result<Vec<Option<Activity>>, Status> {
+        // The permit stays with the thread, which goes on if the caller gives up.
+        let (verifiers, turn) = (self.verifiers.clone(), Arc::clone(&self.polling).acquire_owned().await);
+        self.read(move |_| {
+            let found = verifiers.iter().filter_map(Weak::upgrade).find_map(|one| one.activity(&services));
+            drop(turn);
+            found.unwrap_or_else(|| Ok(vec![None; services.len()]))
+        })
+        .await
     }
 
     /// Counters and sizes, including those that only the daemon knows.

@@ -4,6 +4,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use skep_bpf::{Error, Inspector, OpenConnections};
+use skep_netmodel::ObjectName;
+use skep_netmodel::sleep::Activity;
 use skep_tables::Difference;
 
 /// A component that keeps a table up to date.
@@ -27,6 +29,11 @@ pub trait Verify: Send + Sync {
 
     /// The open connections of backends, if this component can count them.
     fn open_connections(&self) -> Option<Arc<OpenConnections>> {
+        None
+    }
+
+    /// How long Services that scale to zero have been idle, if this component knows Services.
+    fn activity(&self, _services: &[ObjectName]) -> Option<Result<Vec<Option<Activity>>, Error>> {
         None
     }
 

@@ -4,8 +4,10 @@ use std::net::SocketAddr;
 
 use skep_abi::{
     BACKEND_REFUSED, BACKEND_STANDBY, BACKEND_STATE, BACKEND_TERMINATING, BACKEND_TIER_SHIFT, BACKEND_UNANSWERED,
-    BACKEND_UNREACHABLE, Backend, MaglevRow, SVC_LEAST_CONNECTIONS, SVC_MAGLEV, SVC_ROUND_ROBIN, SVC_SOURCE_HASH, Svc,
+    BACKEND_UNREACHABLE, Backend, MaglevRow, SVC_ASLEEP, SVC_DRAINING, SVC_LEAST_CONNECTIONS, SVC_MAGLEV,
+    SVC_ROUND_ROBIN, SVC_SLEEPS, SVC_SOURCE_HASH, Svc,
 };
+use skep_netmodel::sleep::Phase;
 use skep_netmodel::{Algorithm, BackendState, BackendTier, Ejection, maglev_table, turns};
 
 const ALGORITHMS: [(Algorithm, u32); 4] = [
@@ -24,6 +26,21 @@ const STATES: [(BackendState, u8); 5] = [
 
 pub(crate) fn algorithm_flag(algorithm: Algorithm) -> u32 {
     ALGORITHMS.iter().find(|(known, _)| *known == algorithm).map_or(0, |(_, flag)| *flag)
+}
+
+pub(crate) const fn phase_flags(phase: Phase) -> u32 {
+    match phase {
+        Phase::Awake => SVC_SLEEPS,
+        Phase::Draining => SVC_SLEEPS | SVC_DRAINING,
+        Phase::Asleep | Phase::Waking => SVC_SLEEPS | SVC_ASLEEP,
+    }
+}
+
+/// The phase of a frontend that scales to zero.
+pub fn decode_phase(frontend: &Svc) -> Option<Phase> {
+    Phase::ALL
+        .into_iter()
+        .find(|phase| phase_flags(*phase) == frontend.flags & (SVC_SLEEPS | SVC_DRAINING | SVC_ASLEEP))
 }
 
 /// The algorithm of a frontend.

@@ -7,9 +7,10 @@ use skep_abi::{
     BACKEND_STANDBY, Backend, Ip, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_INTERNAL, SVC_ADDRESS, SVC_EXTERNAL,
     SVC_NODE_PORT, SVC_SOURCES, Source, Svc, SvcKey,
 };
+use skep_netmodel::sleep::Phase;
 use skep_netmodel::{Algorithm, BackendState, BackendTier, PortRange};
 
-use crate::{Dump, decode_algorithm, decode_row};
+use crate::{Dump, decode_algorithm, decode_phase, decode_row};
 
 /// An entry of `SVC` with its backends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -45,6 +46,8 @@ pub struct ServiceRow {
     pub affinity_timeout_s: u32,
     /// How backends are chosen.
     pub algorithm: Algorithm,
+    /// Its phase, if it scales to zero.
+    pub sleep: Option<Phase>,
     /// Slots of its table; 0 if it needs none.
     pub maglev_slots: u32,
     /// Whether the table fits the backends; also true if there is none.
@@ -142,6 +145,7 @@ fn decode_frontend(key: &SvcKey, frontend: &Svc, name: String, dump: &Dump) -> S
         ejected,
         terminating: frontend.terminating.saturating_sub(standby + ejected),
         algorithm: decode_algorithm(frontend),
+        sleep: decode_phase(frontend),
         affinity_timeout_s: frontend.affinity_timeout_s,
         maglev_slots: frontend.slots,
         maglev_valid: true,

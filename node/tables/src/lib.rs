@@ -31,7 +31,7 @@ mod show;
 mod tables;
 mod verify;
 
-pub use balancing::{decode_algorithm, decode_row};
+pub use balancing::{decode_algorithm, decode_phase, decode_row};
 pub use browse::{MapCopies, NotListed, PAGE_ENTRIES_MAX, Page, PageEntry, RawMaps, Selection, browse};
 pub use decode::{BackendRow, ServiceRow, decode_frontends, decode_services};
 pub use field::{Field, FieldKind};
@@ -44,5 +44,5 @@ pub use range::{Range, Ranges};
 pub use remote::{RemoteDump, RemotePlan, plan_remotes};
 pub use restore::Dump;
 pub use show::{MapEntry, Show, client};
-pub use tables::{Limits, Tables};
+pub use tables::{Limits, Tables, keys as frontend_keys};
 pub use verify::{verify_node_addresses, verify_services};

@@ -12,7 +12,7 @@ use skep_abi::{
 };
 use skep_netmodel::{Algorithm, BackendState, WEIGHT_DEFAULT};
 
-use crate::balancing::{decode_algorithm, decode_row};
+use crate::balancing::{decode_algorithm, decode_phase, decode_row};
 use crate::decode::protocol;
 use crate::policy_rows::{action_text, block_text, decode_ports, direction_text};
 
@@ -101,6 +101,9 @@ impl Show for Svc {
         }
         if self.slots > 0 {
             text += &format!(", table rows from {}, {} slots", self.maglev, self.slots);
+        }
+        if let Some(phase) = decode_phase(self) {
+            text += &format!(", scales to zero: {}", phase.name());
         }
         if self.flags & SVC_DSR != 0 {
             text += ", direct server return";

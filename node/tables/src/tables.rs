@@ -14,7 +14,7 @@ use skep_abi::{
 use skep_netmodel::{Change, FrontendAddress, Protocol, Scope, ServiceSpec};
 
 use crate::addresses::{Addresses, wildcard};
-use crate::balancing::{algorithm_flag, state_flag, table_of, tier_bits};
+use crate::balancing::{algorithm_flag, phase_flags, state_flag, table_of, tier_bits};
 use crate::port_ranges::PortRanges;
 use crate::{Full, Plan, Range, Ranges};
 
@@ -374,12 +374,13 @@ fn is_swept(row: &Backend, reset: bool) -> bool {
 }
 
 /// Keys and flags of a service's entries in `SVC`.
-fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, u32)> + '_ {
+pub fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, u32)> + '_ {
     let proto = proto_of(spec.protocol);
     let flag = |is_set, flag| if is_set { flag } else { 0 };
     let all = flag(spec.remote_only, SVC_REMOTE_ONLY)
         | flag(spec.options.reset, SVC_RESET)
         | flag(spec.options.port_range.is_some(), SVC_PORT_RANGE)
+        | spec.options.sleep.map_or(0, |sleep| phase_flags(sleep.phase))
         | algorithm_flag(spec.options.algorithm);
     let external = SVC_EXTERNAL | flag(spec.options.dsr, SVC_DSR);
     let closed = flag(!spec.sources.is_empty(), SVC_SOURCES);

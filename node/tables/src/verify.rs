@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use skep_abi::{SVC_ADDRESS, SvcKey};
+use skep_netmodel::sleep::Phase;
 use skep_netmodel::{Algorithm, Backend, FrontendAddress, Scope, ServiceSpec};
 
 use crate::show::Show as _;
@@ -29,7 +30,12 @@ pub fn verify_services<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, hel
             let closed = matches!(frontend.address, FrontendAddress::Balancer(_));
             let mut sources: Vec<String> = spec.sources.iter().filter(|_| closed).map(ToString::to_string).collect();
             sources.sort_unstable();
-            let rest = format!("{}{}{}", only_from(&sources), with(spec.options.algorithm), by_table(slots, true));
+            let rest = format!(
+                "{}{}{}",
+                only_from(&sources),
+                with(spec.options.algorithm, spec.options.sleep.map(|it| it.phase)),
+                by_table(slots, true)
+            );
             wanted.insert(key, format!("{} to [{list}]{rest}", spec.name));
             let wildcard = if frontend.address.is_internal() { SvcKey::address } else { SvcKey::external_address };
             wanted.extend(frontend.address.ip().map(|ip| (wildcard(ip.into()).show(), WHOLE.to_owned())));
@@ -88,8 +94,9 @@ fn by_table(slots: u32, right: bool) -> String {
     }
 }
 
-fn with(algorithm: Algorithm) -> String {
-    if algorithm == Algorithm::Random { String::new() } else { format!(" with {}", algorithm.name()) }
+fn with(algorithm: Algorithm, sleep: Option<Phase>) -> String {
+    let phase = sleep.map(|phase| format!(" while {}", phase.name())).unwrap_or_default();
+    if algorithm == Algorithm::Random { phase } else { format!(" with {}{phase}", algorithm.name()) }
 }
 
 fn row(row: &ServiceRow) -> (String, String) {
@@ -103,7 +110,11 @@ fn row(row: &ServiceRow) -> (String, String) {
     });
     let list = list(backends.collect(), row.maglev_slots);
     let key = format!("{} {}/{} {}", row.address, row.port, row.protocol, row.scope);
-    let rest =
-        format!("{}{}{}", only_from(&row.sources), with(row.algorithm), by_table(row.maglev_slots, row.maglev_valid));
+    let rest = format!(
+        "{}{}{}",
+        only_from(&row.sources),
+        with(row.algorithm, row.sleep),
+        by_table(row.maglev_slots, row.maglev_valid)
+    );
     (key, format!("{} to [{list}]{rest}", row.name))
 }

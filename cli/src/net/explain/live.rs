@@ -251,6 +251,7 @@ fn decision(event: &v1::FlowEvent) -> String {
             format!("connect() to Service {} goes to {to}", event.service.as_deref().unwrap_or_default())
         }
         ("decided", "allowed") => "allowed by policy".to_owned(),
+        ("decided", "waiting") => "waits for the Service to wake".to_owned(),
         ("decided", "local_delivery") => format!("goes to {to} on the same node"),
         ("decided", "remote_delivery") => format!("comes in from outside the node, for {to}"),
         ("decided", "pod_to_link") => "leaves through a host interface".to_owned(),

@@ -13,8 +13,8 @@ use aya_log_ebpf::info;
 use skep_abi::{
     Be16, CONFIG_DEBUG, CONFIG_DRAINING, CONFIG_FOLLOWED, CONFIG_INHERITS, CONFIG_WATCHED, FLOW_DECIDED,
     FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip, Ip4, Metric, Origin, PARKING_PORT, PROTO_TCP, PROTO_UDP,
-    REASON_UNKNOWN_PORT, SCOPE_EXTERNAL, SOCK_COUNTED, SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SockOrigin, SvcKey,
-    Tuple, UdpOriginKey, is_daemon_thread,
+    REASON_UNKNOWN_PORT, SCOPE_EXTERNAL, SOCK_COUNTED, SOCK_SLEEPS, SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SVC_SLEEPS,
+    SockOrigin, SvcKey, Tuple, UdpOriginKey, is_daemon_thread,
 };
 use skep_global::global;
 use skep_logic::{Previous, Selected, Selection, find, is_hashed, is_service_address, pick, socket_hash, target_port};
@@ -24,6 +24,7 @@ use crate::maps::{POD_NETNS, SOCK_ORIGIN, SealedMap as _, UDP_ORIGIN, config, co
 use crate::observe::event::report_and_keep;
 use crate::observe::stats::{FLOW, REFUSED, add_stat};
 use crate::table::address::is_node;
+use crate::table::backend::note_use;
 use crate::table::inherited::is_inherited;
 use crate::table::service::Services;
 
@@ -389,7 +390,7 @@ fn origin(dst: &Destination, chosen: &ChosenBackend) -> SockOrigin {
         port: dst.port,
         backend_port: chosen.port,
         service: chosen.service,
-        row: if dst.proto == PROTO_UDP { chosen.row } else { now_us() | (u32::from(chosen.is_counted) * SOCK_COUNTED) },
+        row: if dst.proto == PROTO_UDP { chosen.row } else { now_us() | u32::from(chosen.flags) },
     }
 }
 
@@ -426,8 +427,8 @@ struct Destination {
 struct ChosenBackend {
     addr: Ip,
     port: Be16,
-    /// Whether the service chooses backends by their connections.
-    is_counted: bool,
+    /// [`SOCK_COUNTED`] and [`SOCK_SLEEPS`].
+    flags: u8,
     /// Whether the socket has used it for this destination before.
     is_previous: bool,
     service: u32,
@@ -503,7 +504,7 @@ fn choose_from_service(
             picked.is_previous = picked.port == backend.port && picked.addr == backend.addr;
             (picked.addr, picked.port, picked.service, picked.row) =
                 (backend.addr, backend.port, backend.service, *row);
-            picked.is_counted = frontend.flags & SVC_LEAST_CONNECTIONS != 0;
+            picked.flags |= u8::from(frontend.flags & SVC_LEAST_CONNECTIONS != 0) * SOCK_COUNTED as u8;
             Lookup::Backend
         }
         Selection::NotService => Lookup::NotService,
@@ -552,6 +553,34 @@ fn has_inherited_flow(ctx: *mut bpf_sock_addr, dst: &Destination, netns: u64) ->
     is_inherited(&Tuple { src, dst: dst.addr, src_port, dst_port: dst.port, proto, zone: 0, pad: 0 })
 }
 
+/// Whether a call to a service that scales to zero is translated per packet (ADR 353). Sockets and
+/// packets identify their client differently, so TCP always is if the client decides the backend.
+#[global]
+fn is_diverted(found: &FoundService, chosen: &mut ChosenBackend) -> bool {
+    let frontend = &found.picked.frontend;
+    let is_sticky = frontend.affinity_timeout_s != 0 || is_hashed(frontend, true);
+    chosen.service = frontend.service;
+    if frontend.makes_wait() || (is_sticky && found.key.proto == PROTO_TCP) {
+        return true;
+    }
+    note_use(frontend.service);
+    chosen.flags = SOCK_SLEEPS as u8;
+    false
+}
+
+/// Leaves a pod's call to `pod_egress`, and sends that of the host to `host_wait`.
+#[global]
+fn divert_call(ctx: *mut bpf_sock_addr, dst: &Destination, chosen: &mut ChosenBackend) -> Lookup {
+    // SAFETY: the helper reads the context that it is given.
+    if config().is_none_or(|config| unsafe { bpf_get_netns_cookie(ctx.cast()) } != config.netns_cookie) {
+        return Lookup::NotService;
+    }
+    // The port tells the services of one UDP socket apart.
+    let number = chosen.service.wrapping_mul(40_507).wrapping_add(dst.port.get().into());
+    (chosen.addr, chosen.port) = (dst.addr.wait_address(), Be16::new((1 + number % 65_535) as u16));
+    Lookup::Backend
+}
+
 /// Chooses a backend for a call.
 #[inline(always)]
 fn choose_backend(ctx: &SockAddrContext, dst: &Destination, chosen: &mut ChosenBackend, connects: bool) -> Lookup {
@@ -559,6 +588,9 @@ fn choose_backend(ctx: &SockAddrContext, dst: &Destination, chosen: &mut ChosenB
     match find_called_service(ctx.sock_addr, dst, &mut found) {
         Lookup::NotService => Lookup::NotService,
         _ if is_per_packet(ctx.sock_addr, dst, connects) => Lookup::NotService,
+        Lookup::Backend if found.picked.frontend.flags & SVC_SLEEPS != 0 && is_diverted(&found, chosen) => {
+            divert_call(ctx.sock_addr, dst, chosen)
+        }
         Lookup::Backend => {
             if dst.proto == PROTO_UDP {
                 find_last_backend(ctx.sock_addr, dst, chosen);

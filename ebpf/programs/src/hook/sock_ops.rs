@@ -13,7 +13,8 @@ use aya_ebpf::{
 };
 use skep_abi::{
     BackendKey, Be16, CONFIG_METERED, CONFIG_WATCHED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip, Ip4, PROTO_TCP,
-    REASON_RESET, REASON_UNANSWERED, REMOTE_NODE, REMOTE_PODS, SOCK_COUNTED, SockOrigin, TrafficBytes, TrafficKey,
+    REASON_RESET, REASON_UNANSWERED, REMOTE_NODE, REMOTE_PODS, SOCK_COUNTED, SOCK_SLEEPS, SockOrigin, TrafficBytes,
+    TrafficKey,
 };
 
 use crate::kernel::coarse_ns;
@@ -24,7 +25,7 @@ use crate::observe::stats::{ESTABLISHED, RETRANSMITS, add_stat};
 use crate::observe::traffic::add_traffic;
 use crate::table::address::is_pods;
 use crate::table::address::remote_flags;
-use crate::table::backend::{answered, attempted, count_connection};
+use crate::table::backend::{answered, attempted, count_connection, note_use};
 use crate::table::service::is_frontend_for_pods;
 
 const AF_INET: u32 = 2;
@@ -33,7 +34,7 @@ const SRTT_SHIFT: u32 = 3;
 
 /// Tracks outgoing connections of pods and the host. The kernel calls this on the first SYN, on
 /// establishment and on each retransmit. After the handshake, changes of state only call it if the
-/// connection is counted, or with traffic accounting.
+/// connection is counted, if its Service scales to zero, or with traffic accounting.
 #[sock_ops]
 fn sock_ops(mut ctx: SockOpsContext) -> u32 {
     let ctx = &mut ctx;
@@ -76,7 +77,8 @@ fn establish(ctx: &mut SockOpsContext) {
     let (mut service, mut service_port, mut latency_us, mut follows_state) = (0, Be16::new(0), 0, false);
     if let Some(origin) = &stored(ctx, 0).copied() {
         latency_us = latency(ctx, origin);
-        (service, service_port, follows_state) = (origin.service, origin.port, is_counted(origin));
+        (service, service_port, follows_state) =
+            (origin.service, origin.port, origin.row & (SOCK_COUNTED | SOCK_SLEEPS) != 0);
         answered(&backend(origin));
         add_stat(service, ESTABLISHED, latency_us);
     }
@@ -103,11 +105,14 @@ fn end(ctx: &mut SockOpsContext) {
     if ctx.arg(1) == BPF_TCP_CLOSE {
         settle_socket(ctx);
     }
-    if let Some(origin) = stored(ctx, 0)
-        && is_counted(origin)
-    {
-        origin.row &= !SOCK_COUNTED;
-        count_connection(&backend(origin), -1);
+    if let Some(origin) = stored(ctx, 0) {
+        if is_counted(origin) {
+            origin.row &= !SOCK_COUNTED;
+            count_connection(&backend(origin), -1);
+        }
+        if origin.row & SOCK_SLEEPS != 0 {
+            note_use(origin.service);
+        }
     }
     if ctx.arg(0) == BPF_TCP_SYN_SENT && ctx.arg(1) == BPF_TCP_CLOSE {
         fail(ctx);
@@ -225,8 +230,8 @@ fn stored(ctx: &mut SockOpsContext, flags: u32) -> Option<&mut SockOrigin> {
 }
 
 /// The low 32 bits of the monotonic clock in microseconds, precise to a tick of some milliseconds.
-/// [`SOCK_COUNTED`] is clear.
+/// [`SOCK_COUNTED`] and [`SOCK_SLEEPS`] are clear.
 #[inline(always)]
 pub fn now_us() -> u32 {
-    (coarse_ns() / 1_000) as u32 & !SOCK_COUNTED
+    (coarse_ns() / 1_000) as u32 & !(SOCK_COUNTED | SOCK_SLEEPS)
 }

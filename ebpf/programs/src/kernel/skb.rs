@@ -32,6 +32,8 @@ pub mod mark {
 
 /// The `tc_index` of a packet that a pod has sent to the host.
 const FOR_HOST: u32 = 0x736b;
+/// The `tc_index` of a packet whose Service did not wake in time.
+const WAITED_IN_VAIN: u32 = 0x736c;
 
 /// The packet of a tc program.
 #[derive(Clone, Copy)]
@@ -114,6 +116,18 @@ impl Skb {
     #[inline(always)]
     pub fn was_for_host(self) -> bool {
         self.tc_index() == FOR_HOST
+    }
+
+    /// Records that the packet must not wait for its Service again.
+    #[inline(always)]
+    pub fn set_waited_in_vain(self) {
+        // SAFETY: the context is valid for the whole program.
+        unsafe { (&raw mut (*self.0).tc_index).write_volatile(WAITED_IN_VAIN) };
+    }
+
+    #[inline(always)]
+    pub fn has_waited_in_vain(self) -> bool {
+        self.tc_index() == WAITED_IN_VAIN
     }
 
     /// Whether the frame belongs to a VLAN interface above this one. Both interfaces' hooks see it.

@@ -1,13 +1,13 @@
 //! Lookups of the sockets of the host and of pods.
 
 use aya_ebpf::bindings::bpf_sock;
-use aya_ebpf::helpers::{bpf_sk_lookup_udp, bpf_sk_release, bpf_skc_lookup_tcp};
-use skep_abi::{Be16, PROTO_TCP, PROTO_UDP, Tuple};
+use aya_ebpf::helpers::{bpf_sk_lookup_udp, bpf_sk_release, bpf_sk_storage_get, bpf_skc_lookup_tcp};
+use skep_abi::{Be16, PROTO_TCP, PROTO_UDP, SockOrigin, Tuple};
 use skep_global::global;
 
 use crate::kernel::memory::{field, is_readable};
 use crate::kernel::skb::Skb;
-use crate::maps::KERNEL_LAYOUT;
+use crate::maps::{KERNEL_LAYOUT, SOCK_ORIGIN};
 
 /// The state of a listening socket.
 const TCP_LISTEN: u32 = 10;
@@ -35,6 +35,19 @@ pub fn is_accept_queue_full(skb: Skb, netns: u32, tuple: &Tuple, scratch: &mut u
         *scratch = 0;
         state == TCP_LISTEN
             && field::<u32>(address, layout.sock_backlog) > field::<u32>(address, layout.sock_backlog_max)
+    })
+}
+
+/// Sets the destination of `call` to what the host's socket for the tuple `reply` has called.
+/// `false` if there is no such socket, or its latest translation has another peer.
+#[global]
+pub fn find_called_address(skb: Skb, reply: &Tuple, call: &mut Tuple) -> bool {
+    with_socket(skb, NODE_NETNS, reply, |socket, _| {
+        let (storage, none) = ((&raw const SOCK_ORIGIN).cast_mut().cast(), core::ptr::null_mut());
+        // SAFETY: the socket is referenced, and its storage is freed only after this program.
+        let origin = unsafe { bpf_sk_storage_get(storage, socket.cast(), none, 0).cast::<SockOrigin>().as_ref() };
+        let origin = origin.filter(|origin| origin.backend_port == reply.src_port && origin.backend == reply.src);
+        origin.map(|origin| (call.dst, call.dst_port) = (origin.addr, origin.port)).is_some()
     })
 }
 

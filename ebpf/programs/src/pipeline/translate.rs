@@ -7,7 +7,7 @@ pub mod masquerade;
 mod rewrite;
 pub mod service;
 
-use skep_abi::{CT_CHAINED, CT_SNAT, CtKind, Metric, TcProgram};
+use skep_abi::{CT_CHAINED, CT_SLEEPS, CT_SNAT, CtKind, Metric, TcProgram};
 use skep_global::global;
 use skep_logic::Cause;
 
@@ -17,6 +17,7 @@ use crate::kernel::skb::Skb;
 use crate::observe::failure::note_reply;
 use crate::pipeline::{classify, route, track};
 use crate::rare::answer::reject;
+use crate::rare::wait::note_sleeper_reply;
 use crate::step::Step;
 use crate::table::address::{clear_endpoint, is_secondary};
 use crate::table::conntrack::may_be_tracked;
@@ -74,7 +75,8 @@ fn reverse(skb: Skb, cx: &mut Context) -> Step {
     }
     note_reply(skb, cx);
     cx.count(skb, if cx.conn.is(CtKind::SERVICE) { Metric::NodePortReverse } else { Metric::MasqueradeReverse });
-    rewrite_packet(skb, cx)
+    rewrite_packet(skb, cx)?;
+    if cx.conn.entry.flags & CT_SLEEPS == 0 { Ok(()) } else { note_sleeper_reply(skb, cx) }
 }
 
 /// Gives a new flow another source port if a translated connection would get its replies.

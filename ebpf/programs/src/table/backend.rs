@@ -1,11 +1,12 @@
 //! Counts the connections of backends, and reports those that accept none.
 
 use aya_ebpf::bindings::BPF_NOEXIST;
-use skep_abi::BackendKey;
+use skep_abi::{BackendKey, last_used_row};
+use skep_global::global;
 use skep_logic::{attempt_slot, note_answer, note_attempt};
 
 use crate::kernel::{atomic_add, coarse_ns, random};
-use crate::maps::{ATTEMPTS, CONNECTIONS, POLICY_STATE, SUSPECTS, TURNS};
+use crate::maps::{ATTEMPTS, CONNECTIONS, LAST_USED, POLICY_STATE, SUSPECTS, TURNS};
 
 /// The node's secret, so that no tenant can hide a backend behind one of its own in the same row.
 #[inline(always)]
@@ -33,6 +34,18 @@ pub fn answered(backend: &BackendKey) {
     if let Some(row) = ATTEMPTS.get_ptr_mut(row) {
         // SAFETY: as above.
         note_answer(unsafe { &mut *row }, tag);
+    }
+}
+
+/// Records that a service that scales to zero is in use.
+#[global]
+pub fn note_use(service: u32) {
+    let (Some(last), now) = (LAST_USED.get_ptr_mut(last_used_row(service)), coarse_ns()) else { return };
+    // SAFETY: the pointer is valid for the row, which is one aligned word.
+    unsafe {
+        if *last < now {
+            *last = now;
+        }
     }
 }
 

@@ -209,6 +209,12 @@ impl Explainer<'_> {
 
     /// The program has dropped or refused the packet.
     fn stop(&self, at: &str, program: &str, seen: &Ends, ran: &Ran, steps: &mut Vec<Step>) -> Result<Outcome, Error> {
+        if ran.counted.contains(&Metric::Waiting) {
+            let found = self.service_entry(seen.destination, seen.proto, program == "pod_egress");
+            steps.extend(found.map(|(frontend, entry)| self.wait_step(at, &frontend, entry)));
+            let outcome = stopped(seen.source, seen.destination, Metric::Waiting.name());
+            return Ok(Outcome { verdict: Verdict::Waits, ..outcome });
+        }
         let reason = ran.counted.iter().find(|metric| metric.is_drop()).copied().unwrap_or(Metric::Rejected);
         let mut outcome = stopped(seen.source, seen.destination, reason.name());
         let is_refused = ran.counted.contains(&Metric::Rejected);

@@ -187,6 +187,10 @@ impl Explainer<'_> {
             steps.push(step(at, decision, vec![entry(SVC.name, &whole, &held)]));
             return Ok(Err(refused(asked, Metric::Rejected)));
         }
+        if frontend.makes_wait() {
+            steps.push(self.wait_step(at, &frontend, entry(SVC.name, &key, &frontend)));
+            return Ok(Err(Outcome { verdict: Verdict::Waits, ..refused(asked, Metric::Waiting) }));
+        }
         let client = self.client(origin);
         let count = if frontend.active > 0 { frontend.active } else { frontend.terminating };
         tables.hash = is_hashed(&frontend, true).then(|| socket_hash(&key, &client, &self.config));
@@ -236,6 +240,11 @@ impl Explainer<'_> {
         let to = end(&backend);
         steps.push(step(at, &format!("Service {}, {how}: {to}", self.service_name(&frontend)), entries));
         Ok(Ok(chosen.iter().map(|(_, backend)| end(backend)).collect()))
+    }
+
+    pub(super) fn wait_step(&self, at: &str, frontend: &Svc, entry: MapEntry) -> Step {
+        let name = self.service_name(frontend);
+        step(at, &format!("Service {name} scales to zero, so the connection waits for a backend"), vec![entry])
     }
 
     pub(super) fn service_name(&self, frontend: &Svc) -> String {

@@ -6,13 +6,14 @@ use std::os::fd::AsFd as _;
 use aya::Pod;
 use skep_abi::{
     AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, Backend, CONFIG, CONNECTIONS, CONNTRACK, CT_INDEX, CtRow, CtState, DOMAINS,
-    EGRESS, ENDPOINTS, FRAGMENTS, FragmentKey, FragmentPorts, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS,
-    MaglevRow, MapKind, MapSpec, NAMES, NODE_ADDRS, POD_NETNS, POLICY, POLICY_STATE, POLICY_VERSION, PORT_RANGES,
-    RESOLVED, ROUTE_MTU, SOURCES, SVC, TRAFFIC, TURNS, TrafficBytes, TrafficKey, UDP_ORIGIN,
+    EGRESS, ENDPOINTS, FRAGMENTS, FragmentKey, FragmentPorts, IDENTITIES, IPCACHE, LAST_USED, LINKS, MAGLEV, MAPS,
+    METRICS, MaglevRow, MapKind, MapSpec, NAMES, NODE_ADDRS, POD_NETNS, POLICY, POLICY_STATE, POLICY_VERSION,
+    PORT_RANGES, RESOLVED, ROUTE_MTU, SOURCES, SVC, TRAFFIC, TURNS, TrafficBytes, TrafficKey, UDP_ORIGIN,
 };
 use skep_tables::{MapEntry, Show};
 
 use crate::error::Context as _;
+use crate::kernel::clock::now_ns;
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::sys;
 use crate::kernel::table::Table;
@@ -69,6 +70,13 @@ impl Inspector {
                 let rows = (0u32..).zip(MappedRows::<MaglevRow>::open(&self.pins, spec, false)?.load(u32::MAX));
                 let used = rows.filter(|(_, row)| *row != MaglevRow::default());
                 return Ok(Some(used.map(|(number, row)| MapEntry::new(spec.name, &number, &row)).collect()));
+            }
+            LAST_USED => {
+                let rows = MappedRows::<u64>::open(&self.pins, spec, false)?.load(u32::MAX).into_iter().enumerate();
+                let ago = |time_ns| format!("{} s ago", now_ns().saturating_sub(time_ns) / 1_000_000_000);
+                let row =
+                    |(id, time_ns)| MapEntry { map: spec.name, key: format!("service {id}"), value: ago(time_ns) };
+                rows.filter(|(_, time_ns)| *time_ns != 0).map(row).collect()
             }
             METRICS => {
                 let value = |packets: u64, bytes: u64| format!("{packets} packets, {bytes} bytes");

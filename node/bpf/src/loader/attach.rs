@@ -71,6 +71,8 @@ pub(crate) static AT_L3_UPLINK: AtLink<5> = [
 /// At the tunnel's device. There is only one, so the pin names have no ifindex.
 pub(crate) static AT_OVERLAY: AtLink =
     [("overlay_egress", "overlay_egress", TCX_EGRESS), ("overlay_ingress", "overlay_ingress", TCX_INGRESS)];
+/// At the device for the host's connections to sleeping Services.
+static AT_WAIT: AtLink<1> = [("host_wait_", "host_wait", TCX_INGRESS)];
 /// At Skep's WireGuard devices.
 pub(crate) static AT_WIREGUARD: AtLink<1> = [("wireguard_", "wg_ingress", TCX_INGRESS)];
 
@@ -158,6 +160,11 @@ pub(crate) fn attach_wireguard(pins: &Pins, programs: &Programs, ifindex: u32) -
     attach_link(pins, programs, &AT_WIREGUARD, ifindex)
 }
 
+/// Attaches the program of the wait device, unless it has that of any version.
+pub(crate) fn ensure_wait_link(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
+    if has_link(pins, &AT_WAIT, ifindex)? { Ok(()) } else { attach_link(pins, programs, &AT_WAIT, ifindex) }
+}
+
 /// Attaches the programs of a pod's veth or netkit pair, by its host side.
 pub(crate) fn attach_pod(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
     attach_link(pins, programs, &AT_POD, ifindex)?;
@@ -226,7 +233,7 @@ fn find_uplink(name: &str) -> Option<(u32, &'static str, u32)> {
 /// interfaces that no longer exist.
 pub(crate) fn adopt_links(pins: &Pins, programs: &Programs) -> Result<(), Error> {
     for name in pins.links()? {
-        let known = [&AT_POD[..], &AT_NETKIT, &AT_WIREGUARD, &AT_FOREIGN_POD]
+        let known = [&AT_POD[..], &AT_NETKIT, &AT_WIREGUARD, &AT_WAIT, &AT_FOREIGN_POD]
             .iter()
             .find_map(|all| find(all, &name))
             .or_else(|| find_uplink(&name));

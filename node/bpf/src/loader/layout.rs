@@ -84,6 +84,7 @@ fn plain_name(spec: &MapSpec, field: &Field) -> &'static str {
         ("POD_NETNS", true) => "netns_cookie",
         (_, true) => "key",
         ("CONNECTIONS", _) => "open",
+        ("LAST_USED", _) => "time_ns",
         ("MAGLEV", _) => "slots",
         ("NODE_ADDRS", _) => "kind",
         ("POLICY_HITS", _) => "hits",

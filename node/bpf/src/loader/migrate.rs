@@ -12,8 +12,8 @@ use std::{fs, io};
 
 use skep_abi::{
     ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CONNECTIONS, CONNTRACK, CT_COUNTS, CT_INDEX, DOMAINS, EGRESS, INHERITED,
-    LOGS, MAPS, METRICS, MapKind, MapSpec, NAMES, POLICY_HITS, POLICY_STATE, RECENT, RESOLVED, SOCK_ORIGIN, SVC_STATS,
-    UDP_ORIGIN,
+    LAST_USED, LOGS, MAPS, METRICS, MapKind, MapSpec, NAMES, POLICY_HITS, POLICY_STATE, RECENT, RESOLVED, SOCK_ORIGIN,
+    SVC_STATS, UDP_ORIGIN,
 };
 
 use self::connections::FormerTable;
@@ -26,7 +26,7 @@ use crate::loader::options::Sizes;
 use crate::loader::pin::{Pins, difference, is_fixed};
 
 /// Maps that are kept, and the consequence if one cannot be.
-const KEPT: [(MapSpec, &str); 16] = [
+const KEPT: [(MapSpec, &str); 17] = [
     (RECENT, "the flow history is lost"),
     (INHERITED, "flows from before the takeover may break"),
     (NAMES, "services and pods get new ids"),
@@ -34,6 +34,7 @@ const KEPT: [(MapSpec, &str); 16] = [
     (DOMAINS, "answers briefly allow no address"),
     (RESOLVED, "pods must resolve the domain names of their policies again"),
     (CONNECTIONS, "least connections misses open connections for a while"),
+    (LAST_USED, "Services without an open connection may scale to zero early"),
     (AFFINITY, "clients may get another backend"),
     (SOCK_ORIGIN, "open sockets show the address of their backend"),
     (UDP_ORIGIN, "open sockets may show the address of their backend"),

@@ -8,11 +8,13 @@ use std::time::{Duration, Instant};
 use rand::seq::SliceRandom as _;
 use skep_bpf::{Datapath, Drift, Error, OpenConnections};
 use skep_clock::InstantExt as _;
+use skep_netmodel::sleep::Activity;
 use skep_netmodel::{Adjustments, BackendState, Census, Change, Ejection, ObjectName, PortName, Protocol, ServiceSpec};
 use skep_observe::{Difference, Inspector, Verify};
 use tokio::sync::{Notify, watch};
 
 use super::tracker::TableUpdate;
+use crate::sleep::{Sleepers, observe_activity};
 use crate::stale::PodNamespaces;
 
 /// A count of open connections is reused for this many times its duration, which bounds the CPU
@@ -33,6 +35,7 @@ pub(crate) struct ServiceTables {
     /// The origin of the times in [`Adjustments`].
     created: Instant,
     pub(crate) pods: OnceLock<PodNamespaces>,
+    pub(crate) sleepers: Sleepers,
     pub(crate) census: watch::Sender<Arc<Census>>,
     /// The last count of open connections, and until when it is reused.
     open: Mutex<Option<(Instant, Arc<OpenConnections>)>>,
@@ -101,8 +104,18 @@ fn may_eject(spec: &ServiceSpec, backend: SocketAddr) -> bool {
 
 impl ServiceTables {
     pub(crate) fn new(datapath: Arc<Datapath>) -> Self {
-        let (desired, gone, pods, census, open) = Default::default();
-        ServiceTables { datapath, desired, gone, foreign_pods: false, created: Instant::now(), pods, census, open }
+        let (desired, gone, pods, sleepers, census, open) = Default::default();
+        ServiceTables {
+            datapath,
+            desired,
+            gone,
+            foreign_pods: false,
+            created: Instant::now(),
+            pods,
+            sleepers,
+            census,
+            open,
+        }
     }
 
     /// For use beside the pod network of another component.
@@ -126,6 +139,10 @@ impl ServiceTables {
     pub(super) fn apply(&self, update: &TableUpdate) -> Result<usize, Error> {
         let (mut desired, now) = (self.desired(), self.created.elapsed());
         let desired = desired.get_or_insert_default();
+        let has_sleeper = !self.foreign_pods && update.has_sleeper();
+        if has_sleeper {
+            self.sleepers.prepare(&self.datapath);
+        }
         let applied = match update {
             TableUpdate::Full { specs, local } => {
                 if self.foreign_pods {
@@ -148,6 +165,9 @@ impl ServiceTables {
             }
         };
         self.gone.notify_one();
+        if has_sleeper {
+            self.sleepers.written.notify_one();
+        }
         Ok(applied.ops)
     }
 
@@ -217,6 +237,11 @@ impl ServiceTables {
         }
     }
 
+    /// The ports of a Service, as the model has them.
+    pub(crate) fn specs_of(&self, service: &ObjectName) -> Vec<Arc<ServiceSpec>> {
+        self.desired().iter().flat_map(|desired| desired.ports(service)).cloned().collect()
+    }
+
     /// The service ports as the kernel has them.
     pub(crate) fn written(&self) -> Vec<Arc<ServiceSpec>> {
         self.desired().iter().flat_map(Desired::written).cloned().collect()
@@ -247,6 +272,10 @@ impl Verify for ServiceTables {
     fn repair(&self) -> Result<(), Error> {
         let Some(desired) = &*self.desired() else { return Ok(()) };
         self.datapath.repair_services(desired.written().map(AsRef::as_ref)).map(drop)
+    }
+
+    fn activity(&self, services: &[ObjectName]) -> Option<Result<Vec<Option<Activity>>, Error>> {
+        (!self.foreign_pods).then(|| observe_activity(self, services))
     }
 
     fn open_connections(&self) -> Option<Arc<OpenConnections>> {

@@ -54,6 +54,18 @@ pub(crate) enum TableUpdate {
     },
 }
 
+impl TableUpdate {
+    /// Whether it writes a Service that scales to zero.
+    pub(super) fn has_sleeper(&self) -> bool {
+        match self {
+            Self::Full { specs, .. } => specs.iter().any(|spec| spec.options.sleep.is_some()),
+            Self::Changes { changes, .. } => {
+                changes.iter().any(|change| matches!(change, Change::Set(spec) if spec.options.sleep.is_some()))
+            }
+        }
+    }
+}
+
 /// The state of all watches. Accepts events in any order.
 pub(crate) struct ServiceTracker {
     model: Model,

@@ -46,6 +46,7 @@ mod router;
 mod routing;
 mod sctp;
 mod sizes;
+mod sleep;
 mod sockets;
 mod sockets_v6;
 mod sources;

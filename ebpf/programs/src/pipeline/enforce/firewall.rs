@@ -58,7 +58,11 @@ fn enter_node_zone(skb: Skb, cx: &mut Context, role: Role) -> bool {
         && match role {
             Role::Receiver => !is_exempt(skb, cx) && is_local(skb, cx),
             // The node is also a router, whose errors are about flows that it does not track.
-            Role::Sender => skb.is_from_host() && cx.flow.transport != Transport::Error && !is_exempt(skb, cx),
+            Role::Sender => {
+                (skb.is_from_host() || cx.hook == TcProgram::HostWait)
+                    && cx.flow.transport != Transport::Error
+                    && !is_exempt(skb, cx)
+            }
             Role::Frontend => {
                 cx.flow.transport == Transport::Ports
                     && !cx.conn.is_reply()

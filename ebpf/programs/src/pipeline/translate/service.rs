@@ -1,13 +1,15 @@
 //! Per-packet load balancing, for traffic that no socket hook has translated: from outside, and
 //! from pods whose sockets the hooks do not see or leave alone.
 
+mod sleep;
+
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use skep_abi::{
     Be16, CONFIG_DRAINING, CONFIG_FOREIGN, CONFIG_INHERITS, CONFIG_JOINING, CONFIG_WATCHED, CT_COUNTED, CT_ENDED,
-    CT_ONE_WAY, CT_SNAT, CtKind, FLOW_FORWARDED, FLOW_REFUSED, Metric, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP,
+    CT_ONE_WAY, CT_SLEEPS, CT_SNAT, CtKind, FLOW_FORWARDED, FLOW_REFUSED, Metric, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP,
     REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, REMOTE_NODE, REMOTE_PODS, SCOPE_EXTERNAL, SVC_DSR, SVC_EXTERNAL,
-    SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_SOURCES, SVC_TWO_SCOPES, Source,
-    SvcKey, TcProgram,
+    SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_SLEEPS, SVC_SOURCES, SVC_TWO_SCOPES,
+    Source, SvcKey, TcProgram,
 };
 use skep_global::global;
 use skep_logic::{
@@ -15,6 +17,7 @@ use skep_logic::{
     is_in_place, is_service_address, pick, target_port,
 };
 
+pub use self::sleep::connect_for_host;
 use crate::context::Context;
 use crate::kernel::fib::ANY_LEN;
 use crate::kernel::skb::Skb;
@@ -24,6 +27,7 @@ use crate::observe::event::report_packet;
 use crate::observe::stats::{FLOW, REFUSED, add_stat};
 use crate::pipeline::{classify, route, track};
 use crate::rare::answer::{echo, reject};
+use crate::rare::wait::hand_over;
 use crate::step::Step;
 use crate::table::address::{find_egress, find_link, is_of_stack, is_pods, is_secondary, remote_flags};
 use crate::table::inherited::is_inherited;
@@ -52,6 +56,8 @@ enum Lookup {
     Raced,
     /// The connection is not tracked, and its backend cannot be determined.
     UnknownBackend,
+    /// The packet waits for the service to wake.
+    Waits,
 }
 
 /// Gives a packet for a Service a connection to a backend, or refuses it. Datagrams and repeated
@@ -82,6 +88,9 @@ fn connect_to_backend(skb: Skb, cx: &mut Context) -> Step {
     let mut found = find_service(cx);
     if found != Lookup::Unchanged && cx.is_inbound() {
         found = admit_inbound(skb, cx, found);
+    }
+    if found == Lookup::Found && cx.picked.frontend.flags & SVC_SLEEPS != 0 {
+        found = sleep::admit_to_sleeper(skb, cx);
     }
     if found == Lookup::Found {
         found = pick_backend(cx);
@@ -157,6 +166,7 @@ fn refuse(skb: Skb, cx: &mut Context, why: Lookup) -> Step {
         }
         Lookup::OtherPort => REASON_UNKNOWN_PORT,
         Lookup::UnknownBackend => REASON_UNKNOWN_BACKEND,
+        Lookup::Waits => return hand_over(skb, cx),
         Lookup::SourceDenied => return Err(Metric::DropSource.into()),
         Lookup::NoBackend => {
             add_stat(cx.service, REFUSED, 0);
@@ -306,6 +316,9 @@ fn prepare_connection(skb: Skb, cx: &mut Context) {
     }
     if !sees_client {
         choose_source(skb, cx);
+    }
+    if flags & SVC_SLEEPS != 0 {
+        cx.conn.entry.flags |= CT_SLEEPS;
     }
 }
 

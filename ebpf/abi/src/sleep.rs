@@ -1,0 +1,74 @@
+//! Connections that wait for a Service to wake (ADR 353).
+
+use crate::{Ip, Ip4, Svc, SvcKey, Tuple};
+
+/// Flag of [`Svc::flags`]: the service scales to zero. Its use is recorded in `LAST_USED`, and new
+/// connections wait while it has no backend.
+pub const SVC_SLEEPS: u32 = 1 << 13;
+/// Flag of [`Svc::flags`], with [`SVC_SLEEPS`]: all new connections wait.
+pub const SVC_DRAINING: u32 = 1 << 14;
+/// Flag of [`Svc::flags`], with [`SVC_SLEEPS`]: new connections wait for an active backend.
+pub const SVC_ASLEEP: u32 = 1 << 15;
+/// Flag of [`crate::CtEntry::flags`]: the connection's service has [`SVC_SLEEPS`].
+pub const CT_SLEEPS: u8 = 1 << 7;
+/// The same as a bit of [`crate::SockOrigin::row`], for TCP.
+pub const SOCK_SLEEPS: u32 = 1 << 1;
+
+/// Bytes of a frame that waits for a Service to wake. A larger or fragmented datagram wakes the
+/// Service, and is lost.
+#[doc(alias = "limit")]
+pub const WAITING_FRAME_LEN_MAX: usize = 1_536;
+/// Packets for sleeping Services that the daemon gets from one pod in about a quarter of a second.
+/// The host and each external interface have 16 times as many, split by Service. Each further 256
+/// bytes count as a packet. The rest is dropped as `wait_full`, and TCP retransmits it.
+#[doc(alias = "limit")]
+pub const WAITING_PER_TICK_MAX: u32 = 512;
+
+/// The start of an element of `WAITING`. The frame follows, unless it cannot be sent again.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WaitingHeader {
+    /// The client, and the address that it has called.
+    pub tuple: Tuple,
+    /// The key of the frontend.
+    pub frontend: SvcKey,
+    /// Id of the service.
+    pub service: u32,
+    /// The interface at which the packet arrived.
+    pub ifindex: u32,
+    /// A [`crate::TcProgram`].
+    pub program: u32,
+    /// [`crate::Endpoint::namespace`], if a local pod has sent it.
+    pub namespace: u32,
+    /// When it arrived, in ticks.
+    pub tick: u32,
+}
+
+impl Svc {
+    /// Whether a new connection waits.
+    #[inline(always)]
+    pub const fn makes_wait(&self) -> bool {
+        let has_none = self.active == 0 && (self.terminating == 0 || self.flags & SVC_ASLEEP != 0);
+        self.flags & SVC_SLEEPS != 0 && (has_none || self.flags & SVC_DRAINING != 0)
+    }
+}
+
+impl Ip {
+    /// The address of the same family to which the host's waiting sockets are connected:
+    /// 169.254.2.1 or fd73:6b65:7000::1. Its route leads to the program `host_wait`.
+    #[inline(always)]
+    #[must_use]
+    pub fn wait_address(&self) -> Self {
+        if self.is_v4() {
+            Self::from_v4(Ip4([169, 254, 2, 1]))
+        } else {
+            Self::from_words([0xfd73_6b65_u32.to_be(), 0x7000_0000_u32.to_be(), 0, 1_u32.to_be()])
+        }
+    }
+}
+
+/// The row of a service in `LAST_USED`.
+#[inline(always)]
+pub const fn last_used_row(service: u32) -> u32 {
+    service % crate::size::LAST_USED as u32
+}

@@ -1,0 +1,84 @@
+//! Hands the packets for a sleeping Service to the daemon, which sends them again later (ADR 353).
+
+use aya_ebpf::btf_maps::{Array, PerCpuArray};
+use aya_ebpf::macros::btf_map;
+use skep_abi::{Metric, PROTO_SCTP, TUNNEL_MAC, WAITING_FRAME_LEN_MAX, WAITING_PER_TICK_MAX, WaitingHeader};
+use skep_global::global;
+use skep_logic::{Malformed, Packet as _, Part};
+
+use crate::context::Context;
+use crate::kernel::skb::{Skb, bounded, redirect};
+use crate::maps::WAITING;
+use crate::observe::event::note_decision;
+use crate::step::{Step, Stop, drop_if};
+use crate::table::backend::{note_use, seed};
+
+const RATE_BITS: u32 = 12;
+
+#[repr(C)]
+pub struct WaitingCopy {
+    header: WaitingHeader,
+    frame: [u8; WAITING_FRAME_LEN_MAX],
+}
+
+#[btf_map]
+static WAITING_COPY: PerCpuArray<WaitingCopy, 1> = PerCpuArray::new();
+/// A tick and its packets, by the hash of their sender.
+#[btf_map]
+static WAITING_RATES: Array<[u32; 2], { 1 << RATE_BITS }> = Array::new();
+
+/// Moves a packet for the frontend `cx.picked` to `WAITING`.
+#[inline(always)]
+pub fn hand_over(skb: Skb, cx: &mut Context) -> Step {
+    copy_waiting(skb, cx)?;
+    note_decision(skb, cx, Metric::Waiting);
+    Err(Stop::CONSUMED)
+}
+
+#[global]
+fn copy_waiting(skb: Skb, cx: &Context) -> Step {
+    drop_if(!is_within_rate(cx, skb.ifindex(), skb.len()), Metric::DropWaitFull)?;
+    // SAFETY: the row belongs to this CPU, and no other program runs on it meanwhile.
+    let copy = unsafe { &mut *WAITING_COPY.get_ptr_mut(0).ok_or(Malformed)? };
+    let header = &mut copy.header;
+    header.tuple.set(&cx.flow.tuple);
+    (header.frontend, header.service, header.ifindex) = (cx.frontend, cx.picked.frontend.service, skb.ifindex());
+    (header.program, header.namespace, header.tick) = (cx.hook as u32, cx.src.namespace, cx.now);
+    // A copy would lose what a device has yet to do: segmentation, and the checksum of SCTP.
+    let is_plain = cx.ip.part == Part::Whole && skb.gso_size() == 0 && cx.ip.proto != PROTO_SCTP;
+    let len = match bounded::<WAITING_FRAME_LEN_MAX>(skb.len()) {
+        Ok(len) if is_plain && skb.read(0, &mut copy.frame[..len]) => len,
+        _ => 0,
+    };
+    // SAFETY: `frame` directly follows `header`, and the length is within both.
+    let record = unsafe { core::slice::from_raw_parts((&raw const *copy).cast(), size_of::<WaitingHeader>() + len) };
+    drop_if(WAITING.output_untyped::<[u8]>(record, 0).is_err(), Metric::DropWaitFull)
+}
+
+/// Keeps one sender from filling `WAITING`.
+#[global]
+fn is_within_rate(cx: &Context, ifindex: u32, len: u32) -> bool {
+    let sender = ifindex << 4 | if cx.is_from_pod() { 0 } else { cx.picked.frontend.service & 15 };
+    let hash = (sender ^ seed()).wrapping_mul(0x9e37_79b9) >> (32 - RATE_BITS);
+    // SAFETY: the pointer is valid for the row. If two CPUs write it, one packet is not counted.
+    let Some([tick, sent]) = WAITING_RATES.get_ptr_mut(hash).map(|row| unsafe { &mut *row }) else { return false };
+    let before = if *tick == cx.now { *sent } else { 0 };
+    (*tick, *sent) = (cx.now, before.saturating_add(1 + len / 256));
+    before < WAITING_PER_TICK_MAX
+}
+
+/// Follows the translation of a reply from a Service that scales to zero.
+#[global]
+pub fn note_sleeper_reply(skb: Skb, cx: &Context) -> Step {
+    let entry = &cx.conn.entry;
+    note_use(entry.service);
+    if entry.to.src == entry.to.src.wait_address() { return_to_host(skb, entry.ifindex) } else { Ok(()) }
+}
+
+/// Sends a packet from the wait address to the host stack, through the interface of `host_wait`.
+/// Reverse path filters accept it only there.
+#[inline(always)]
+pub fn return_to_host(skb: Skb, ifindex: u32) -> Step {
+    skb.store(0, &[TUNNEL_MAC; 2], false)?;
+    redirect(ifindex)
+}

@@ -1,0 +1,266 @@
+//! The waiting packets, their senders' shares, and the order of the calls for a wake.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use skep_bpf::{Sender, WaitingPacket};
+use skep_clock::InstantExt as _;
+use skep_netmodel::{ObjectName, Protocol};
+
+/// SYNs and datagrams that wait on one node for Services to wake. A namespace, the host, or all
+/// clients outside may take half of what the others leave, and an eighth for one Service. Further
+/// packets are dropped, and TCP retransmits them.
+#[doc(alias = "limit")]
+const WAITING_PACKETS_MAX: usize = 8_192;
+/// Datagrams of one flow that wait for a Service to wake. Further ones are dropped.
+#[doc(alias = "limit")]
+const WAITING_DATAGRAMS_MAX: usize = 16;
+/// The interval at which a call is repeated while packets wait.
+const CALL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a denial applies. It ends before TCP's first retransmission.
+const DENIAL_TTL: Duration = Duration::from_millis(500);
+
+/// A port of a Service that scales to zero.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(super) struct Port {
+    pub(super) service: ObjectName,
+    pub(super) name: String,
+    pub(super) protocol: Protocol,
+    pub(super) timeout: Duration,
+}
+
+/// A request for a wake, with all that policies decide by.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Call {
+    pub(super) id: u32,
+    pub(super) sender: Sender,
+    pub(super) source: IpAddr,
+    /// The packet's port if that is in a port range; otherwise 0.
+    pub(super) range_port: u16,
+    pub(super) port: Arc<Port>,
+}
+
+pub(super) struct Waiter {
+    pub(super) packet: WaitingPacket,
+    call: Call,
+    added: Instant,
+}
+
+/// How the wait of a packet ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Released,
+    TimedOut,
+    Denied,
+    Full,
+    /// The packet could not be sent again.
+    Lost,
+}
+
+#[derive(Default)]
+pub(super) struct Queue {
+    senders: BTreeMap<Sender, Share>,
+    /// Calls so far.
+    turn: u64,
+    /// When each service may be called for again; `None` during a call.
+    called: HashMap<u32, Option<Instant>>,
+    /// Recent denials, and when they end.
+    denied: HashMap<Call, Instant>,
+}
+
+/// The packets of one sender.
+#[derive(Default)]
+struct Share {
+    len: usize,
+    /// The number of its last call, and that call's service.
+    last: (u64, u32),
+    /// By service, in the order of arrival.
+    services: BTreeMap<u32, Vec<Waiter>>,
+}
+
+impl Outcome {
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Released => "released",
+            Self::TimedOut => "timed_out",
+            Self::Denied => "denied",
+            Self::Full => "full",
+            Self::Lost => "lost",
+        }
+    }
+}
+
+impl Waiter {
+    pub(super) fn waited(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.added).saturating_add(self.packet.age)
+    }
+}
+
+impl Queue {
+    pub(super) fn len(&self) -> usize {
+        self.senders.values().map(|share| share.len).sum()
+    }
+
+    /// Whether [`Queue::expire`] has nothing left to do.
+    pub(super) fn is_idle(&self) -> bool {
+        self.senders.is_empty() && self.called.is_empty() && self.denied.is_empty()
+    }
+
+    pub(super) fn packets(&self) -> impl Iterator<Item = &WaitingPacket> {
+        self.senders.values().flat_map(|share| share.services.values().flatten()).map(|waiter| &waiter.packet)
+    }
+
+    /// Adds a packet. A repeated SYN takes the place and the deadline of the first.
+    pub(super) fn add(&mut self, port: &Arc<Port>, packet: WaitingPacket, now: Instant) -> Result<(), Outcome> {
+        let WaitingPacket { client, called, service: id, sender, .. } = packet;
+        let range_port = if called.port() == packet.frontend.port.get() { 0 } else { called.port() };
+        let call = Call { id, sender, source: client.ip(), range_port, port: Arc::clone(port) };
+        if packet.age >= port.timeout {
+            return Err(Outcome::TimedOut);
+        }
+        if self.denied.get(&call).is_some_and(|until| now < *until) {
+            return Err(Outcome::Denied);
+        }
+        let (total, turn) = (self.len(), self.turn);
+        let share = self.senders.entry(sender).or_insert_with(|| Share { last: (turn, 0), ..Share::default() });
+        let waiters = share.services.entry(id).or_default();
+        let is_full = total + share.len + 6 * waiters.len() >= WAITING_PACKETS_MAX;
+        let mut same = waiters.iter_mut().filter(|it| it.packet.client == client && it.packet.called == called);
+        if port.protocol != Protocol::Udp
+            && let Some(first) = same.next()
+        {
+            first.packet = WaitingPacket { age: first.packet.age, ..packet };
+            return Ok(());
+        }
+        if is_full || same.count() >= WAITING_DATAGRAMS_MAX {
+            return Err(Outcome::Full);
+        }
+        waiters.push(Waiter { packet, call, added: now });
+        share.len += 1;
+        Ok(())
+    }
+
+    /// Removes packets. The next packet for one of their services causes a call at once.
+    pub(super) fn take(&mut self, is_taken: impl Fn(&Waiter) -> bool) -> Vec<Waiter> {
+        let taken = self.remove(is_taken);
+        for waiter in &taken {
+            if self.called.get(&waiter.call.id).is_some_and(Option::is_some) {
+                self.called.remove(&waiter.call.id);
+            }
+        }
+        taken
+    }
+
+    /// Removes the packets that are overdue, and forgets old calls.
+    pub(super) fn expire(&mut self, now: Instant) -> Vec<Waiter> {
+        self.called.retain(|_, next| next.is_none_or(|next| now < next));
+        self.denied.retain(|_, until| now < *until);
+        self.remove(|waiter| waiter.waited(now) >= waiter.call.port.timeout)
+    }
+
+    /// The next call that is due. Senders take turns, and so do the services of one.
+    pub(super) fn next_call(&mut self, now: Instant) -> Option<Call> {
+        let is_due = |id| self.called.get(&id).is_none_or(|next| next.is_some_and(|next| next <= now));
+        let due = |share: &Share| {
+            let last = share.last.1;
+            let order = share.services.range(last.saturating_add(1)..).chain(share.services.range(..=last));
+            order.filter(|(id, _)| is_due(**id)).find_map(|(_, waiters)| Some(waiters.first()?.call.clone()))
+        };
+        let all = self.senders.values_mut().filter_map(|share| Some((due(share)?, share)));
+        let (call, share) = all.min_by_key(|(_, share)| share.last)?;
+        self.turn += 1;
+        share.last = (self.turn, call.id);
+        self.called.insert(call.id, None);
+        Some(call)
+    }
+
+    /// Records the answer to a call. Returns the number of packets that a denial removes.
+    pub(super) fn finish_call(&mut self, call: &Call, is_allowed: Option<bool>, now: Instant) -> usize {
+        if is_allowed != Some(false) {
+            self.called.insert(call.id, Some(now.plus(CALL_INTERVAL)));
+            return 0;
+        }
+        self.called.remove(&call.id);
+        self.denied.insert(call.clone(), now.plus(DENIAL_TTL));
+        self.remove(|waiter| waiter.call == *call).len()
+    }
+
+    fn remove(&mut self, is_taken: impl Fn(&Waiter) -> bool) -> Vec<Waiter> {
+        let mut taken = Vec::new();
+        self.senders.retain(|_, share| {
+            let before = taken.len();
+            share.services.retain(|_, waiters| {
+                taken.extend(waiters.extract_if(.., |waiter| is_taken(waiter)));
+                !waiters.is_empty()
+            });
+            share.len -= taken.len() - before;
+            share.len > 0
+        });
+        taken
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
+    fn add(
+        queue: &mut Queue,
+        (sender, service): (Sender, u32),
+        client: u32,
+        protocol: Protocol,
+        now: Instant,
+    ) -> Result<(), Outcome> {
+        let port = Port { service: ObjectName::new("a", "web"), name: String::new(), protocol, timeout: TIMEOUT };
+        let (client, called) = ((client.to_be_bytes(), 1).into(), ([10, 96, 0, 1], 80).into());
+        let (frontend, age, ifindex, frame) = Default::default();
+        queue.add(
+            &Arc::new(port),
+            WaitingPacket { client, called, frontend, service, sender, age, ifindex, frame },
+            now,
+        )
+    }
+
+    #[test]
+    fn a_flood_leaves_room_for_other_services_and_senders() {
+        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut flood =
+            |pair| (0..).take_while(|client| add(&mut queue, pair, *client, Protocol::Tcp, now).is_ok()).count();
+        assert_eq!(flood((Sender::Outside, 1)), WAITING_PACKETS_MAX / 8);
+        let others: usize = (2..100).map(|service| flood((Sender::Outside, service))).sum();
+        assert_eq!(others, WAITING_PACKETS_MAX * 3 / 8);
+        assert_eq!(flood((Sender::Host, 1)), WAITING_PACKETS_MAX / 16);
+        queue.expire(now + TIMEOUT);
+        assert!(queue.is_idle());
+    }
+
+    #[test]
+    fn a_repeated_syn_keeps_its_deadline_and_datagrams_add_up() {
+        let (mut queue, now) = (Queue::default(), Instant::now());
+        for at in [now, now + TIMEOUT / 2] {
+            add(&mut queue, (Sender::Host, 1), 1, Protocol::Tcp, at).unwrap();
+        }
+        assert_eq!((queue.expire(now + TIMEOUT / 2).len(), queue.expire(now + TIMEOUT).len(), queue.len()), (0, 1, 0));
+        let kept = (0..100).filter(|_| add(&mut queue, (Sender::Host, 2), 1, Protocol::Udp, now).is_ok());
+        assert_eq!(kept.count(), WAITING_DATAGRAMS_MAX);
+    }
+
+    #[test]
+    fn denied_clients_do_not_delay_the_call_of_another_sender() {
+        let (mut queue, now, denied) = (Queue::default(), Instant::now(), (Sender::Namespace(1), 1));
+        (0..9).for_each(|client| add(&mut queue, denied, client, Protocol::Tcp, now).unwrap());
+        let first = queue.next_call(now).unwrap();
+        add(&mut queue, (Sender::Outside, 1), 99, Protocol::Tcp, now).unwrap();
+        assert_eq!(queue.next_call(now), None);
+        assert_eq!(queue.finish_call(&first, Some(false), now), 1);
+        assert_eq!(add(&mut queue, denied, 0, Protocol::Tcp, now), Err(Outcome::Denied));
+        let second = queue.next_call(now).unwrap();
+        assert_eq!((second.sender, queue.finish_call(&second, Some(true), now)), (Sender::Outside, 0));
+        assert_eq!(queue.next_call(now), None);
+        assert_eq!(queue.next_call(now + CALL_INTERVAL).unwrap().sender, denied.0);
+    }
+}

@@ -1,0 +1,188 @@
+//! Connections to Services that scale to zero. The tests take the part of the daemon.
+
+use std::io::{BufRead as _, BufReader, ErrorKind, Read as _};
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_abi::{LAST_USED, Metric, PROTO_TCP};
+use skep_bpf::{Explainer, Question, Sender, Surroundings, Verdict, WaitingPacket};
+use skep_netmodel::sleep::{Phase, Sleep};
+use skep_netmodel::{Change, Protocol, RoutingMode};
+use skep_netns::{
+    Cluster, OUTSIDE, POD_PORT, Setup, backend, call_at, cluster_ip, datagrams_at, moved, node_port, service,
+    there_and_back, write_element,
+};
+use skep_testkit::{Netns, wait_until};
+use socket2::{Domain, Socket, Type};
+
+const PORT: u16 = 30_080;
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+fn vip(family: usize) -> SocketAddr {
+    ["10.96.0.9:80", "[fd00:96::9]:80"][family].parse().unwrap()
+}
+
+fn start(routing: RoutingMode) -> Cluster {
+    let cluster = Cluster::new(&Setup { routing, pods: 2, ..Setup::default() });
+    let node = &cluster.nodes[0];
+    for _ in 0..2 {
+        node.netns.enter(|| node.datapath().ensure_wait_device()).unwrap().unwrap();
+    }
+    cluster
+}
+
+/// Sets a TCP and a UDP service of each family on the first node.
+fn serve(cluster: &Cluster, phase: Phase, backends: &[IpAddr]) {
+    for (family, protocol) in [0, 1].into_iter().flat_map(|it| [(it, Protocol::Tcp), (it, Protocol::Udp)]) {
+        let (frontends, one) = ([cluster_ip(vip(family).ip(), 80), node_port(PORT)], backends.get(family));
+        let mut change =
+            service(&protocol.to_string(), protocol, &frontends, one.map(|it| backend(*it, POD_PORT)).as_slice());
+        let Change::Set(spec) = &mut change else { unreachable!() };
+        let (spec, sleep) = (Arc::make_mut(spec), Sleep { idle_s: 1, wake_timeout_s: 1, phase, since_s: 0 });
+        (spec.name.v6, spec.options.sleep) = (family == 1, Some(sleep));
+        cluster.nodes[0].datapath().apply_services(&[change]).unwrap();
+    }
+}
+
+/// A pod, the host and a client outside, each with the addresses that it may call.
+fn clients(cluster: &Cluster) -> Vec<(&Netns, SocketAddr)> {
+    let (node, pod) = (&cluster.nodes[0], &cluster.pod(0, 0).netns);
+    let of = |family: usize| {
+        let (own, host) = (SocketAddr::new(node.spec.addresses[family], PORT), &*node.netns);
+        let loopback = SocketAddr::new(["127.0.0.1", "::1"][family].parse().unwrap(), PORT);
+        [(pod, vip(family)), (host, vip(family)), (host, own), (host, loopback), (&cluster.outside, own)]
+    };
+    [of(0), of(1)].concat()
+}
+
+/// Sends a SYN or a datagram, and returns it as the daemon gets it.
+fn begin(cluster: &Cluster, (from, to): (&Netns, SocketAddr), kind: Type) -> (Socket, WaitingPacket) {
+    let open = || from.enter(|| Socket::new(Domain::for_address(to), kind.nonblocking(), None)).unwrap().unwrap();
+    let socket = if std::ptr::eq(from, &cluster.outside) { open() } else { cluster.nodes[0].inside(open) };
+    match socket.connect(&to.into()) {
+        Ok(()) => assert_eq!(socket.send(b"who").unwrap(), 3),
+        Err(error) => assert_eq!(error.raw_os_error(), Some(libc::EINPROGRESS), "{to}"),
+    }
+    socket.set_nonblocking(false).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let own = socket.local_addr().unwrap().as_socket().unwrap();
+    let packet = cluster.block_on(async {
+        let mut packets = cluster.nodes[0].datapath().waiting_packets().unwrap();
+        loop {
+            let batch = tokio::time::timeout(TIMEOUT, packets.next()).await.expect("a waiting packet").unwrap();
+            if let Some(packet) = batch.into_iter().find(|it| it.client == own) {
+                break packet;
+            }
+        }
+    });
+    (socket, packet)
+}
+
+fn resend(cluster: &Cluster, packet: WaitingPacket, is_last: bool) {
+    let node = &cluster.nodes[0];
+    node.netns.enter(|| node.datapath().resend(packet, is_last)).unwrap().unwrap();
+}
+
+fn all_clients_reach_the_backend(routing: RoutingMode) {
+    let cluster = start(routing);
+    let kernel = cluster.nodes[0].datapath().inspect();
+    for (pod, is_local) in [(cluster.pod(0, 1), true), (cluster.pod(1, 0), false)] {
+        for (client, kind) in clients(&cluster).into_iter().flat_map(|it| [(it, Type::STREAM), (it, Type::DGRAM)]) {
+            serve(&cluster, Phase::Asleep, &[]);
+            let (socket, packet) = begin(&cluster, client, kind);
+            assert!(kernel.still_waits(&packet).unwrap());
+            serve(&cluster, Phase::Asleep, &pod.addresses);
+            assert!(!kernel.still_waits(&packet).unwrap());
+            resend(&cluster, packet.clone(), false);
+            let is_tracked = || Ok(!kernel.find_connections(|row| row.before[0] == packet.client)?.is_empty());
+            wait_until(&format!("the connection of {packet:?}"), TIMEOUT, is_tracked).unwrap();
+            // From now on, a retransmitted SYN would wait again.
+            serve(&cluster, Phase::Draining, &pod.addresses);
+            let mut answer = [0; 256];
+            let len = (&socket).read(&mut answer).unwrap_or_else(|error| panic!("{packet:?} to {}: {error}", pod.name));
+            let (name, peer) = str::from_utf8(&answer[..len]).unwrap().trim().split_once(' ').unwrap();
+            assert_eq!((name, socket.peer_addr().unwrap().as_socket()), (pod.name.as_str(), Some(client.1)));
+            let keeps_address = peer.parse::<SocketAddr>().unwrap().ip() == packet.client.ip();
+            assert_eq!(keeps_address, is_local || packet.sender != Sender::Outside, "{packet:?}");
+            if kind == Type::STREAM {
+                there_and_back(&mut socket.into(), 1 << 18);
+            }
+        }
+    }
+}
+
+#[test]
+fn the_first_packet_reaches_the_backend_with_native_routing() {
+    all_clients_reach_the_backend(RoutingMode::Native);
+}
+
+#[test]
+fn the_first_packet_reaches_the_backend_through_the_tunnel() {
+    all_clients_reach_the_backend(RoutingMode::Vxlan);
+}
+
+#[test]
+fn the_host_reaches_a_backend_in_the_host_network() {
+    let cluster = start(RoutingMode::Native);
+    for (node, family) in cluster.nodes.iter().flat_map(|node| [(node, 0), (node, 1)]) {
+        let listener = node.netns.enter(|| std::net::TcpListener::bind((node.spec.addresses[family], POD_PORT)));
+        let listener = Socket::from(listener.unwrap().unwrap());
+        listener.set_read_timeout(Some(TIMEOUT)).unwrap();
+        serve(&cluster, Phase::Asleep, &[]);
+        let (socket, packet) = begin(&cluster, (&cluster.nodes[0].netns, vip(family)), Type::STREAM);
+        serve(&cluster, Phase::Awake, &node.spec.addresses);
+        resend(&cluster, packet, false);
+        listener.accept().unwrap().0.send(b"host\n").unwrap();
+        assert_eq!(BufReader::new(TcpStream::from(socket)).lines().next().unwrap().unwrap(), "host");
+    }
+}
+
+#[test]
+fn a_packet_that_has_waited_in_vain_is_refused() {
+    let cluster = start(RoutingMode::Native);
+    serve(&cluster, Phase::Draining, &cluster.pod(0, 1).addresses);
+    for (client, kind) in clients(&cluster).into_iter().flat_map(|it| [(it, Type::STREAM), (it, Type::DGRAM)]) {
+        let (socket, packet) = begin(&cluster, client, kind);
+        resend(&cluster, packet.clone(), true);
+        assert_eq!((&socket).read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionRefused, "{packet:?}");
+    }
+}
+
+#[test]
+fn connections_count_as_use_and_waiting_ones_do_not() {
+    let cluster = start(RoutingMode::Native);
+    let (node, pods) = (&cluster.nodes[0], [cluster.pod(0, 0).attachment.netns.clone()]);
+    let kernel = node.datapath().inspect();
+    let in_use = |id| node.netns.enter(|| kernel.services_in_use(&pods)).unwrap().unwrap().contains(&id);
+    for (from, to) in clients(&cluster) {
+        serve(&cluster, Phase::Asleep, &[]);
+        let last_used = kernel.last_used().unwrap();
+        let (waiting, WaitingPacket { service: id, sender, .. }) = begin(&cluster, (from, to), Type::STREAM);
+        wait_until("the last connection to close", TIMEOUT, || Ok(!in_use(id))).unwrap();
+        drop(waiting);
+        serve(&cluster, Phase::Awake, &cluster.pod(1, 0).addresses);
+        write_element(node.pin_dir(), &LAST_USED, &id, &0_u64).unwrap();
+        let (never, call) = (last_used.idle(id), || call_at(from, to).unwrap());
+        let _open = if sender == Sender::Outside { call() } else { node.inside(call) };
+        assert!(in_use(id) && last_used.idle(id) < never, "{sender:?} to {to}");
+    }
+}
+
+#[test]
+fn a_flood_is_dropped_and_explain_wakes_nothing() {
+    let cluster = start(RoutingMode::Native);
+    let (node, pod) = (&cluster.nodes[0], cluster.pod(0, 0));
+    serve(&cluster, Phase::Asleep, &[]);
+    let explain = || {
+        let (kernel, around) = (node.datapath().inspect(), Surroundings::default());
+        let (explainer, destination) = (Explainer::open(&kernel, &around).unwrap(), node.spec.addresses[0]);
+        let question = |source| Question { source, destination, port: PORT, proto: PROTO_TCP, has_socket: true };
+        [None, Some(pod.addresses[0]), Some(OUTSIDE)]
+            .map(|it| explainer.explain(&question(it)).unwrap().outcome.verdict)
+    };
+    assert_eq!(moved(node, Metric::Waiting, || node.netns.enter(explain).unwrap()), ([Verdict::Waits; 3], 0));
+    let socket = datagrams_at(&pod.netns, 0, vip(0));
+    (0..5_000).for_each(|_| assert_eq!(socket.send(b"who").unwrap(), 3));
+    assert!(node.counter(Metric::DropWaitFull) > 0);
+}
