@@ -42,7 +42,7 @@ pub use datapath::wait::{Sender, WaitingPacket, WaitingPackets, remove_wait_devi
 pub use datapath::{Applied, Datapath};
 pub use error::Error;
 pub use explain::{Explainer, Explanation, Outcome, Question, Step, Surroundings, Verdict};
-pub use inspect::activity::LastUsed;
+pub use inspect::activity::{InUse, LastUsed};
 pub use inspect::affinity::AffinityRow;
 pub use inspect::balance::{Location, Open, OpenConnections};
 pub use inspect::capture::{CapturedPacket, PacketCapture};

@@ -563,7 +563,9 @@ fn is_diverted(found: &FoundService, chosen: &mut ChosenBackend) -> bool {
     if frontend.makes_wait() || (is_sticky && found.key.proto == PROTO_TCP) {
         return true;
     }
-    note_use(frontend.service);
+    if found.key.proto != PROTO_TCP {
+        note_use(frontend.service);
+    }
     chosen.flags = SOCK_SLEEPS as u8;
     false
 }

@@ -80,6 +80,9 @@ fn establish(ctx: &mut SockOpsContext) {
         (service, service_port, follows_state) =
             (origin.service, origin.port, origin.row & (SOCK_COUNTED | SOCK_SLEEPS) != 0);
         answered(&backend(origin));
+        if origin.row & SOCK_SLEEPS != 0 {
+            note_use(service);
+        }
         add_stat(service, ESTABLISHED, latency_us);
     }
     if is_on(CONFIG_WATCHED) {
@@ -105,12 +108,13 @@ fn end(ctx: &mut SockOpsContext) {
     if ctx.arg(1) == BPF_TCP_CLOSE {
         settle_socket(ctx);
     }
+    let was_established = ctx.arg(0) != BPF_TCP_SYN_SENT;
     if let Some(origin) = stored(ctx, 0) {
         if is_counted(origin) {
             origin.row &= !SOCK_COUNTED;
             count_connection(&backend(origin), -1);
         }
-        if origin.row & SOCK_SLEEPS != 0 {
+        if origin.row & SOCK_SLEEPS != 0 && was_established {
             note_use(origin.service);
         }
     }

@@ -6,8 +6,12 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use netlink_packet_sock_diag::constants::TCP_SYN_SENT;
 use netlink_packet_sock_diag::inet::StateFlags;
-use skep_abi::{CT_ENDED, CtKind, CtState, LAST_USED, PROTO_TCP, PROTO_UDP, SOCK_ORIGIN, SockOrigin, last_used_row};
+use skep_abi::{
+    CT_ENDED, CT_TICK_BITS, CtKind, CtRow, CtState, LAST_USED, PROTO_TCP, PROTO_UDP, SOCK_ORIGIN, SockOrigin,
+    last_used_row,
+};
 use skep_netmodel::ServiceSpec;
 use skep_netmodel::sleep::Phase;
 use skep_tables::{decode_phase, frontend_keys};
@@ -22,6 +26,27 @@ use crate::{Error, Inspector, WaitingPacket};
 /// The states in which a client may still get data. Connected UDP sockets are established too.
 const OPEN: StateFlags =
     StateFlags::SYN_SENT.union(StateFlags::ESTABLISHED).union(StateFlags::FIN_WAIT1).union(StateFlags::FIN_WAIT2);
+/// A SYN that has no answer after one retransmission is taken for one that a policy drops.
+const HANDSHAKE_US: u64 = 2_000_000;
+
+/// The ids of the services that have connections.
+#[derive(Debug, Default)]
+pub struct InUse {
+    /// A connection is established.
+    pub open: HashSet<u32>,
+    /// A recent SYN has no answer yet.
+    pub connecting: HashSet<u32>,
+}
+
+impl InUse {
+    fn add(&mut self, service: u32, syn_age_us: Option<u64>) {
+        match syn_age_us {
+            None => self.open.extend([service]),
+            Some(..HANDSHAKE_US) => self.connecting.extend([service]),
+            Some(_) => {}
+        }
+    }
+}
 
 /// When services were last used, by their ids.
 #[derive(Debug)]
@@ -67,26 +92,31 @@ impl Inspector {
         Ok(self.maps.services.get(&packet.frontend)?.is_some_and(|it| it.service == packet.service && it.makes_wait()))
     }
 
-    /// The ids of the services with an open connection through this node, from the calling thread's
+    /// The services that have a connection through this node, from the calling thread's
     /// network namespace, those at `pods`, or outside. A connected UDP socket of the host is one,
     /// because no program sees its datagrams.
     ///
     /// # Errors
     /// The map cannot be read, or the kernel does not list its sockets.
-    pub fn services_in_use(&self, pods: &[PathBuf]) -> Result<HashSet<u32>, Error> {
-        let mut used = HashSet::new();
-        self.visit_connections(|row, entry, _| {
-            let is_open = (CtState::SYN_SENT..=CtState::CLOSE_WAIT).contains(&row.status.state)
-                && row.status.flags & CT_ENDED == 0;
+    pub fn services_in_use(&self, pods: &[PathBuf]) -> Result<InUse, Error> {
+        let mut used = InUse::default();
+        self.visit_connections(|CtRow { status, .. }, entry, _| {
+            let is_open =
+                (CtState::SYN_SENT..=CtState::CLOSE_WAIT).contains(&status.state) && status.flags & CT_ENDED == 0;
             if entry.kind == CtKind::SERVICE && entry.to.proto != PROTO_UDP && is_open {
-                used.insert(entry.service);
+                let age_us = || now_ns().saturating_sub(u64::from(status.seen) << CT_TICK_BITS) / 1_000;
+                used.add(entry.service, (status.state == CtState::SYN_SENT).then(age_us));
             }
         })?;
         let storage = self.pins.require_map(&SOCK_ORIGIN)?;
         let mut add = |proto| {
             let listed = Query { storage: Some(storage.as_fd()), ..Query::new(proto, OPEN) }.visit(|socket| {
-                let origin = socket.storage::<SockOrigin>().filter(|it| it.backend != it.backend.wait_address());
-                used.extend(origin.map(|origin| origin.service));
+                if let Some(origin) =
+                    socket.storage::<SockOrigin>().filter(|it| it.backend != it.backend.wait_address())
+                {
+                    let age_us = || u64::from(((now_ns() / 1_000) as u32).wrapping_sub(origin.row));
+                    used.add(origin.service, (socket.0.header.state == TCP_SYN_SENT).then(age_us));
+                }
             });
             listed.context(|| "list sockets".to_owned())
         };

@@ -3,7 +3,7 @@
 use std::sync::PoisonError;
 use std::time::Instant;
 
-use skep_bpf::{Error, Inspector};
+use skep_bpf::{Error, InUse, Inspector};
 use skep_clock::InstantExt as _;
 use skep_netmodel::ObjectName;
 use skep_netmodel::sleep::{Activity, Phase, Sleep};
@@ -27,19 +27,21 @@ pub(crate) fn observe_activity(
     let tracked = services.iter().map(|service| find_tracked(tables, &kernel, service));
     let tracked = tracked.collect::<Result<Vec<_>, _>>()?;
     let idle_s = |ids: &[u32]| ids.iter().map(|id| last_used.idle(*id).as_secs() as u32).min().unwrap_or(0);
+    let mut used = InUse::default();
     // A recent connection keeps a Service awake anyway, and is much cheaper to find.
     if tracked.iter().flatten().any(|(sleep, ids)| sleep.phase == Phase::Draining || idle_s(ids) >= sleep.idle_s) {
         let mut next = tables.sleepers.next_scan.lock().unwrap_or_else(PoisonError::into_inner);
         std::thread::sleep(next.map(|next| next.saturating_duration_since(Instant::now())).unwrap_or_default());
         let (began, pods) = (Instant::now(), tables.pods.get().map(PodNamespaces::list).unwrap_or_default());
-        let open = kernel.services_in_use(&pods)?;
+        used = kernel.services_in_use(&pods)?;
         *next = Some(Instant::now().plus(began.elapsed().saturating_mul(SCAN_PAUSE)));
         let ids = tracked.iter().flatten().flat_map(|(_, ids)| ids);
-        ids.filter(|id| open.contains(id)).for_each(|id| last_used.touch(*id));
+        ids.filter(|id| used.open.contains(id)).for_each(|id| last_used.touch(*id));
     }
     let activity = |(sleep, ids): (Sleep, Vec<u32>)| Activity {
         idle_s: idle_s(&ids),
-        draining_since_s: (sleep.phase == Phase::Draining).then_some(sleep.since_s),
+        draining_since_s: (sleep.phase == Phase::Draining && !ids.iter().any(|id| used.connecting.contains(id)))
+            .then_some(sleep.since_s),
     };
     Ok(tracked.into_iter().map(|one| one.map(activity)).collect())
 }

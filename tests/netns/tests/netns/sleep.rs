@@ -154,7 +154,7 @@ fn connections_count_as_use_and_waiting_ones_do_not() {
     let cluster = start(RoutingMode::Native);
     let (node, pods) = (&cluster.nodes[0], [cluster.pod(0, 0).attachment.netns.clone()]);
     let kernel = node.datapath().inspect();
-    let in_use = |id| node.netns.enter(|| kernel.services_in_use(&pods)).unwrap().unwrap().contains(&id);
+    let in_use = |id| node.netns.enter(|| kernel.services_in_use(&pods)).unwrap().unwrap().open.contains(&id);
     for (from, to) in clients(&cluster) {
         serve(&cluster, Phase::Asleep, &[]);
         let last_used = kernel.last_used().unwrap();

@@ -1,6 +1,6 @@
 //! Load balancing for Services that scale to zero (ADR 353).
 
-use skep_abi::{CT_SLEEPS, CT_SNAT, CtKind};
+use skep_abi::{CT_SLEEPS, CT_SNAT, CtKind, PROTO_UDP};
 use skep_global::global;
 
 use super::{Lookup, find_service, pick_backend, prepare_connection, refuse};
@@ -18,7 +18,10 @@ pub(super) fn admit_to_sleeper(skb: Skb, cx: &Context) -> Lookup {
     if !cx.flow.opens {
         Lookup::Found
     } else if !cx.picked.frontend.makes_wait() {
-        note_use(cx.picked.frontend.service);
+        // A SYN counts when it is answered, since a policy may drop it. Datagrams need no answer.
+        if cx.ip.proto == PROTO_UDP {
+            note_use(cx.picked.frontend.service);
+        }
         Lookup::Found
     } else if skb.has_waited_in_vain() {
         Lookup::NoBackend
