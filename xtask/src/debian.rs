@@ -142,6 +142,11 @@ pub(crate) fn archive() -> Result<PathBuf> {
     images("debian", &RECIPES)
 }
 
+/// Returns the archive with a TURN server.
+pub(crate) fn coturn() -> Result<PathBuf> {
+    images("coturn", &[Recipe { name: "docker.io/library/debian-coturn:4", packages: &["coturn"] }])
+}
+
 /// Returns an archive of images. Builds it if it is missing or Debian has newer packages.
 pub(crate) fn images(name: &str, recipes: &[Recipe]) -> Result<PathBuf> {
     let directory = paths::images().join(name);

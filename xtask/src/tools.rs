@@ -25,6 +25,7 @@ const LONG_VARIABLES: &[Variable] = &[
     ("SKEP_PYTHONPATH", || PYTHON.directory()),
     ("SKEP_APPLICATIONS", debian::archive),
     ("SKEP_CONTAINERD", debian::containerd),
+    ("SKEP_COTURN", debian::coturn),
     ("SKEP_BIRD", || debian::root("bird2")),
     ("SKEP_FRR", || debian::root("frr")),
 ];

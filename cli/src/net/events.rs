@@ -12,10 +12,11 @@ use super::context::Context;
 use super::source::Source;
 
 /// Maps that only the daemon writes. The others change with every connection.
-const MAPS: [&str; 13] = [
+const MAPS: [&str; 14] = [
     "SVC",
     "BACKENDS",
     "SOURCES",
+    "PORT_RANGES",
     "ENDPOINTS",
     "IPCACHE",
     "NODE_ADDRS",

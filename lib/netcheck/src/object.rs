@@ -6,6 +6,7 @@ use std::fmt;
 use k8s_openapi::api::core::v1::{ContainerPort, Probe, ServicePort, ServiceSpec, ServiceStatus};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde::Deserialize;
+use skep_balancing::{Invalid, RangedPort, parse_port_ranges};
 
 use crate::Kind;
 
@@ -22,6 +23,15 @@ pub(crate) struct Meta {
     pub(crate) labels: Labels,
     pub(crate) creation_timestamp: Time,
     pub(crate) deletion_timestamp: Time,
+    pub(crate) annotations: Option<Box<Annotations>>,
+}
+
+#[derive(Default, Deserialize)]
+pub(crate) struct Annotations {
+    #[serde(rename = "service.skep.io/port-ranges")]
+    port_ranges: Option<String>,
+    #[serde(rename = "service.skep.io/lb-algorithm")]
+    algorithm: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -179,6 +189,12 @@ impl Workload {
 }
 
 impl Service {
+    /// `None` without the annotation.
+    pub(crate) fn port_ranges(&self) -> Option<Result<Vec<RangedPort<'_>>, Invalid>> {
+        let annotations = self.metadata.annotations.as_ref()?;
+        Some(parse_port_ranges(annotations.port_ranges.as_ref()?, annotations.algorithm.as_deref(), &self.spec))
+    }
+
     pub(crate) fn ports(&self) -> &[ServicePort] {
         self.spec.ports.as_deref().unwrap_or_default()
     }

@@ -44,6 +44,7 @@ pub(crate) fn check_all<'a>(index: &mut Index<'a>) -> Exposed<'a> {
                     backends(index, service, &LabelSelector { match_labels, match_expressions: None }, &mut exposed)
                 }
             };
+            problems.extend(ports::invalid_ranges(service));
             problems.extend(load_balancer(index, service));
             problems.extend(conflict(index, service, &mut claims));
             problems
@@ -79,7 +80,7 @@ fn backends<'a>(
     problems.extend(family(service, &pods));
     if problems.iter().all(|problem| problem.severity == Note) {
         problems.extend(stale_endpoints(index, service, &pods));
-        problems.extend(policy::blocks_service(index, service, &pods));
+        problems.extend(policy::blocks_service(index, service, &pods).or_else(|| policy::blocks_range(index, service, &pods)));
     }
     problems
 }

@@ -17,6 +17,7 @@ rules:
   url: ["http://web.$NAMESPACE.svc/<variable>", "http://$host/<variable>", "https://n0.test/<variable>"]
   any: ["<name>", "<boolean>", "<number>", "<ranges>", "$NAMESPACE/<name>", "{}", "[]", ""]
   algorithm: [random, maglev, source-hash, round-robin, least-connections]
+  portranges: ["80=all", "80=<count>-<digit>000", "<name>=<number>-<number>"]
   users: [users, users-05, users-10, users-12]
 
   regex: ["/<piece>n0", "/<piece><piece>n0", "/<piece><piece><piece>n0"]
@@ -36,7 +37,7 @@ rules:
   macro: [all, exists, exists_one]
 
 # Strings of these rules can be joined into longer ones.
-separators: {regex: "", path: "", cel: " && ", names: ",", addresses: ",", ranges: ",", weights: ",", origins: ","}
+separators: {regex: "", path: "", cel: " && ", names: ",", addresses: ",", ranges: ",", weights: ",", portranges: ",", origins: ","}
 
 # Each group is set together, because the first annotations of a group enable the others. `|` separates alternatives.
 annotations:
@@ -88,6 +89,7 @@ annotations:
       - {backup: <name>}
       - {removed-backends: keep|reset, outlier-detection: enabled|disabled}
       - {slow-start-seconds: <number>}
+      - {port-ranges: <portranges>}
       - {idle-seconds: <number>, scale-target: deployment/<name>, wake-timeout-seconds: <number>}
       # Nodes also get unknown annotations with this prefix.
       - {x: <any>}

@@ -433,6 +433,8 @@ struct ChosenBackend {
     is_previous: bool,
     service: u32,
     row: u32,
+    /// The port of the call. As an argument, it would take more stack.
+    called_port: Be16,
 }
 
 /// Result of a lookup.
@@ -485,7 +487,6 @@ fn is_daemon() -> bool {
 #[global]
 fn choose_from_service(
     ctx: *mut bpf_sock_addr,
-    dst: &Destination,
     found: &mut FoundService,
     picked: &mut ChosenBackend,
 ) -> Lookup {
@@ -495,11 +496,11 @@ fn choose_from_service(
     if is_hashed(&found.picked.frontend, true) {
         services.hash = config().map_or(-1, |config| socket_hash(&found.key, &client, config).into());
     }
-    let port = if found.key.port == dst.port { picked.port } else { Be16::new(0) };
+    let port = if found.key.port == picked.called_port { picked.port } else { Be16::new(0) };
     let last = Previous { known: picked.port.get() != 0, addr: picked.addr, port, row: picked.row };
     match pick(&services, &found.key, &mut found.picked, &client, last) {
         Selection::Backend => {
-            found.picked.backend.port = target_port(&found.key, dst.port, &found.picked.backend);
+            found.picked.backend.port = target_port(&found.key, picked.called_port, &found.picked.backend);
             let Selected { row, backend, frontend } = &found.picked;
             picked.is_previous = picked.port == backend.port && picked.addr == backend.addr;
             (picked.addr, picked.port, picked.service, picked.row) =
@@ -597,7 +598,8 @@ fn choose_backend(ctx: &SockAddrContext, dst: &Destination, chosen: &mut ChosenB
             if dst.proto == PROTO_UDP {
                 find_last_backend(ctx.sock_addr, dst, chosen);
             }
-            choose_from_service(ctx.sock_addr, dst, &mut found, chosen)
+            chosen.called_port = dst.port;
+ choose_from_service(ctx.sock_addr, &mut found, chosen)
         }
         other => other,
     }

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use skep_balancing::{PortRange, RangedPort};
 use skep_netmodel::{Action, Direction, Tier};
 
 use super::model::{Peer, Policy, Rule};
@@ -18,6 +19,17 @@ enum Overlap {
     All,
 }
 
+impl Rule {
+    /// For the connections of all pods to a port.
+    fn overlap(&self, pod: &Pod, number: i32, protocol: &str) -> Overlap {
+        match self.has_port(pod, number, protocol) {
+            true if self.peers.iter().any(Peer::is_all_pods) => Overlap::All,
+            true => Overlap::Some,
+            false => Overlap::None,
+        }
+    }
+}
+
 /// Reports a Service whose pods no pod can reach on any of its ports.
 pub(crate) fn blocks_service(index: &Index<'_>, service: &Service, pods: &[&Pod]) -> Option<Problem> {
     let mut found = None;
@@ -25,11 +37,7 @@ pub(crate) fn blocks_service(index: &Index<'_>, service: &Service, pods: &[&Pod]
         let policies = index.policies_of(pod);
         for port in service.ports() {
             let (number, protocol) = (pod.target(port)?, protocol(&port.protocol));
-            let overlap = |_: &Policy, rule: &Rule| match rule.has_port(pod, number, protocol) {
-                true if rule.peers.iter().any(Peer::is_all_pods) => Overlap::All,
-                true => Overlap::Some,
-                false => Overlap::None,
-            };
+            let overlap = |_: &Policy, rule: &Rule| rule.overlap(pod, number, protocol);
             let policy = denier(index, &policies, Direction::Ingress, pod, &overlap)?;
             found.get_or_insert((policy, pod));
         }
@@ -41,6 +49,22 @@ pub(crate) fn blocks_service(index: &Index<'_>, service: &Service, pods: &[&Pod]
     // A policy that allows nothing is meant to deny.
     let allows = policy.tier == Tier::NetworkPolicy && policy.rules.iter().any(|it| it.direction == Direction::Ingress);
     Some(Warning.unless(!allows).of("BlockedByPolicy", &cause, &format!("allow ingress to {ports} from the clients")))
+}
+
+/// Reports a port range whose first or last port no pod admits.
+pub(crate) fn blocks_range(index: &Index<'_>, service: &Service, pods: &[&Pod]) -> Option<Problem> {
+    // With all ports, policies are meant to choose.
+    let mut ranges = service.port_ranges()?.ok()?.into_iter().filter(|it| it.range != PortRange::ALL);
+    ranges.find_map(|RangedPort { range, protocol, .. }| {
+        let denies = |pod: &Pod, number: u16| {
+            let overlap = |_: &Policy, rule: &Rule| rule.overlap(pod, number.into(), protocol);
+            denier(index, &index.policies_of(pod), Direction::Ingress, pod, &overlap).is_some()
+        };
+        let number = [range.first, range.last].into_iter().find(|it| pods.iter().all(|pod| denies(pod, *it)))?;
+        let cause = format!("the pods' policies do not admit port {number} of the range {range}/{protocol}");
+        let remedy = format!("allow ingress with port {} and endPort {}", range.first, range.last);
+        Some(Warning.of("BlockedByPolicy", &cause, &remedy))
+    })
 }
 
 /// Reports a policy that allows destinations with names, but whose pods cannot resolve them.

@@ -43,6 +43,9 @@ healthy:
     Deployment: {spec: {replicas: 0}}
     Service: &asleep
       status: {conditions: [{type: Asleep, status: "True", reason: Asleep, message: deployments.apps/NAME, lastTransitionTime: "2026-01-01T11:00:00Z"}]}
+  media:
+    Service: &media {metadata: {annotations: {service.skep.io/port-ranges: 80=9000-9999}}}
+    NetworkPolicy: {spec: {ingress: [{ports: [{port: 8080}, {port: 9000, endPort: 9999}]}]}}
   nightly: {Pod: null, CronJob: {}, NetworkPolicy: {}}
   recreating: {Pod: {metadata: {deletionTimestamp: &recent "2026-01-01T11:59:55Z"}}, Deployment: {}}
   starting: {Pod: {status: {conditions: [], containerStatuses: [{name: main, state: {running: {startedAt: *recent}}}]}}}
@@ -117,6 +120,13 @@ mistakes:
     NetworkPolicy: {spec: {ingress: [{from: [{namespaceSelector: {matchLabels: {name: shop}}}]}]}}
     expect: {Warning NetworkPolicy PeerMatchesNothing: has kubernetes.io/metadata.name=shop}
   types: {NetworkPolicy: {spec: {egress: [{}]}}, expect: {Error NetworkPolicy RulesIgnored: add Egress}}
+  range-policy:
+    Service: *media
+    NetworkPolicy: {spec: {ingress: [{ports: [{port: 8080}, {port: 9000}]}]}}
+    expect: {Warning Service BlockedByPolicy: endPort 9999}
+  range-name:
+    Service: {metadata: {annotations: {service.skep.io/port-ranges: rtp=all}}}
+    expect: {Error Service InvalidPortRanges: a port in spec.ports}
   service-port:
     NetworkPolicy: {spec: {ingress: [{ports: [{port: 80}]}]}}
     expect: {Error NetworkPolicy ServicePortInPolicy: to 8080, Warning Service BlockedByPolicy: 8080/TCP}

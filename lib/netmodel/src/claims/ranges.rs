@@ -107,3 +107,73 @@ fn claimed(spec: &ServiceSpec) -> impl Iterator<Item = (Place, PortRange)> {
     let external = spec.ranges().filter(|(frontend, ..)| !frontend.address.is_internal());
     external.map(|(_, ip, range)| ((ip.to_canonical(), spec.protocol), range))
 }
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1::Service;
+    use proptest::prelude::*;
+    use serde_json::json;
+
+    use super::*;
+    use crate::{Model, NodeIdentity};
+
+    const SHARED: &str = "192.0.2.9";
+
+    /// A load balancer with a range, or an external IP. A lower port counts as older.
+    fn service(port: u16, range: Option<(u16, u16)>) -> Service {
+        let mut service = json!({"metadata": {"namespace": "a", "name": format!("{port:03}")},
+            "spec": {"type": "LoadBalancer", "clusterIP": format!("10.96.{}.{}", port / 256, port % 256),
+                "externalIPs": [SHARED], "ports": [{"port": port}]}});
+        if let Some((first, last)) = range {
+            service["metadata"]["annotations"] = json!({PORT_RANGES: format!("{port}={first}-{last}")});
+            service["spec"]["externalIPs"] = json!([]);
+            service["status"] = json!({"loadBalancer": {"ingress": [{"ip": SHARED}]}});
+        }
+        skep_codec::from_value(service).unwrap()
+    }
+
+    /// The frontends and ranges of each Service.
+    fn counts(model: &Model) -> Vec<(usize, usize)> {
+        model.specs().map(|spec| (spec.frontends.len(), spec.ranges().count())).collect()
+    }
+
+    #[test]
+    fn the_oldest_range_wins_unless_the_address_is_a_nodes() {
+        let mut model = Model::new(NodeIdentity::default());
+        model.upsert_service(&service(15, None));
+        model.upsert_service(&service(2, Some((20, 29))));
+        let problems = model.upsert_service(&service(1, Some((10, 20)))).problems;
+        assert_eq!(problems[0].cause, Cause::Taken("a part of 20-29/TCP at 192.0.2.9".to_owned()));
+        assert_eq!(counts(&model), [(2, 2), (2, 1), (1, 0)]);
+        model.remove_service("a", "001");
+        assert_eq!(counts(&model), [(2, 2), (2, 0)]);
+        model.replace_node_addresses(vec![SHARED.parse().unwrap()]);
+        assert_eq!(counts(&model), [(2, 1), (2, 0)]);
+    }
+
+    #[test]
+    fn a_range_beyond_the_limit_is_served_once_there_is_room() {
+        let mut model = Model::new(NodeIdentity::default());
+        for port in (1..=ADDRESS_PORT_RANGES_MAX as u16 + 1).rev() {
+            model.upsert_service(&service(port, Some((port + 1_000, port + 1_000))));
+        }
+        assert!(counts(&model).ends_with(&[(2, 2), (2, 1)]));
+        model.remove_service("a", "001");
+        assert_eq!(counts(&model), [(2, 2); ADDRESS_PORT_RANGES_MAX]);
+    }
+
+    proptest! {
+        #[test]
+        fn the_result_does_not_depend_on_the_history(
+            changes in prop::collection::vec((1..7_u16, prop::option::of((1..9_u16, 0..3_u16))), 1..20),
+        ) {
+            let ([mut model, mut fresh], mut last) = ([(); 2].map(|()| Model::new(NodeIdentity::default())), BTreeMap::new());
+            for (port, range) in changes {
+                last.insert(port, service(port, range.map(|(first, more)| (first, first + more))));
+                model.upsert_service(&last[&port]);
+            }
+            last.values().for_each(|service| drop(fresh.upsert_service(service)));
+            prop_assert!(model.specs().eq(fresh.specs()));
+        }
+    }
+}

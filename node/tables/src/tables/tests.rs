@@ -382,3 +382,19 @@ proptest! {
         prop_assert_eq!(kernel.view(), wanted.view());
     }
 }
+
+#[test]
+fn a_port_range_moves_between_services_and_is_restored() {
+    let options = Options { port_range: skep_netmodel::PortRange::parse("10000-19999"), ..Options::default() };
+    let [a, b] = ["a", "b"].map(|text| ServiceSpec { options, ..spec(text, 1, Some(30_080), &active(&[1])) });
+    let (mut tables, mut kernel) = (Tables::new(LIMITS), Kernel::default());
+    for spec in [&a, &b] {
+        kernel.apply(&tables.plan_full([spec]).unwrap());
+        assert_eq!((kernel.port_ranges.len(), crate::verify_services([spec], &kernel.dump())), (10, vec![]));
+    }
+    kernel.port_ranges.pop_last();
+    assert_eq!(crate::verify_services([&b], &kernel.dump())[0].key, "10.96.0.1:10000-10015/TCP");
+    assert_eq!(Tables::restore(LIMITS, &kernel.dump()).plan_full([&b]).unwrap().ops(), 1);
+    let orphans = Dump { port_ranges: kernel.dump().port_ranges, ..Dump::default() };
+    assert_eq!(Tables::restore(LIMITS, &orphans).plan_full([]).unwrap().removed_port_ranges.len(), 9);
+}

@@ -41,6 +41,7 @@ mod operators;
 mod outage;
 mod pods;
 mod policy_preview;
+mod port_ranges;
 mod proxy;
 mod racks;
 mod rollouts;

@@ -37,6 +37,7 @@ mod pods;
 mod policy;
 mod pool;
 mod port_owners;
+mod port_ranges;
 mod programs;
 mod refusals;
 mod reordering;
