@@ -204,6 +204,9 @@ impl Cache {
 
     /// Waits until a shard has a revision.
     pub(crate) async fn wait_for(&self, shard: Shard, revision: Revision) -> Result<(), Behind> {
+        if self.revision(shard) >= revision {
+            return Ok(());
+        }
         let mut applied = self.revisions(shard);
         let reached = applied.wait_for(|now| *now >= revision);
         match tokio::time::timeout(CATCH_UP, reached).await {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use http::StatusCode;
 use skep_fairness::Flow;
 use skep_registry::Resource;
-use skep_telemetry::{Buckets, Component, Counter, Family, Gauge, Histogram, Histograms, Labels};
+use skep_telemetry::{Buckets, Component, Counter, Family, Gauge, Histogram, Histograms, Labels, SeriesCache};
 
 use crate::request::info::{RequestInfo, Verb};
 
@@ -23,7 +23,7 @@ static REQUESTS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
     // The burn rates of kube-prometheus add errors to slow requests, and are empty without a series
     // of errors.
     for verb in [Verb::Get, Verb::Create] {
-        let mut labels = RequestMetrics::new(&RequestInfo { verb, ..RequestInfo::default() }, false, false).labels;
+        let mut labels = RequestMetrics::new(&RequestInfo { verb, ..RequestInfo::default() }, false, false).labels();
         labels.push(("code", "500".to_owned()));
         requests.get_or_create(&labels).inc_by(0);
     }
@@ -109,14 +109,14 @@ pub(crate) fn count_unavailable(name: &str, reason: &str) {
 }
 
 /// Metrics of a request to a served resource.
-pub(crate) struct RequestMetrics {
-    /// The labels that all metrics of a request have.
-    labels: Labels,
+pub(crate) struct RequestMetrics<'a> {
+    /// The values of the labels that all metrics of a request have.
+    values: [&'a str; 6],
     dry_run: bool,
 }
 
-impl RequestMetrics {
-    pub(crate) fn new(path: &RequestInfo, apply: bool, dry_run: bool) -> Self {
+impl<'a> RequestMetrics<'a> {
+    pub(crate) fn new(path: &'a RequestInfo, apply: bool, dry_run: bool) -> Self {
         let method = match path.verb {
             Verb::Watch => "WATCH",
             _ if path.is_long_running() => "CONNECT",
@@ -135,36 +135,42 @@ impl RequestMetrics {
             (None, Some(_)) => "namespace",
             (None, None) => "cluster",
         };
-        let labels = vec![
-            ("verb", method.to_owned()),
-            ("group", path.group.clone()),
-            ("version", path.version.clone()),
-            ("resource", path.resource.clone()),
-            ("subresource", path.subresource.clone().unwrap_or_default()),
-            ("scope", scope.to_owned()),
-            ("component", "apiserver".to_owned()),
-        ];
-        Self { labels, dry_run }
+        let subresource = path.subresource.as_deref().unwrap_or_default();
+        Self { values: [method, &path.group, &path.version, &path.resource, subresource, scope], dry_run }
+    }
+
+    fn labels(&self) -> Labels {
+        let names = ["verb", "group", "version", "resource", "subresource", "scope", "component"];
+        names.into_iter().zip(self.values.into_iter().chain(["apiserver"]).map(str::to_owned)).collect()
     }
 
     /// Counts a request that the server ended to protect itself.
     pub(crate) fn terminate(&self, code: StatusCode) {
-        let labels = [self.labels.clone(), vec![("code", code.as_u16().to_string())]].concat();
+        let labels = [self.labels(), vec![("code", code.as_u16().to_string())]].concat();
         TERMINATIONS.get_or_create(&labels).inc();
     }
 
     /// Records the response. Streams have no duration. `waited` is the part of the duration that
     /// the request spent in queues and webhooks.
-    pub(crate) fn observe(mut self, code: StatusCode, took: Option<Duration>, waited: Duration) {
-        if let Some(took) = took.filter(|_| !self.dry_run) {
-            SLI_DURATION.get_or_create(&self.labels).observe(took.saturating_sub(waited).as_secs_f64());
-        }
-        self.labels.insert(1, ("dry_run", if self.dry_run { "All" } else { "" }.to_owned()));
-        if let Some(took) = took {
-            DURATION.get_or_create(&self.labels).observe(took.as_secs_f64());
-        }
-        self.labels.push(("code", code.as_u16().to_string()));
-        REQUESTS.get_or_create(&self.labels).inc();
+    pub(crate) fn observe(self, code: StatusCode, took: Option<Duration>, waited: Duration) {
+        static SERIES: SeriesCache<(Counter, Option<Histogram>, Option<Histogram>)> = SeriesCache::new();
+        let dry_run = if self.dry_run { "All" } else { "" };
+        let find = || {
+            let mut labels = self.labels();
+            let sli = took.filter(|_| !self.dry_run).map(|_| SLI_DURATION.get_or_create(&labels).clone());
+            labels.insert(1, ("dry_run", dry_run.to_owned()));
+            let duration = took.map(|_| DURATION.get_or_create(&labels).clone());
+            labels.push(("code", code.as_str().to_owned()));
+            (REQUESTS.get_or_create(&labels).clone(), duration, sli)
+        };
+        let [verb, group, version, resource, subresource, scope] = self.values;
+        let values = [resource, verb, group, version, subresource, scope, dry_run, code.as_str()];
+        SERIES.record(&values, find, |(requests, duration, sli)| {
+            let took = took.unwrap_or_default();
+            requests.inc();
+            duration.iter().for_each(|series| series.observe(took.as_secs_f64()));
+            sli.iter().for_each(|series| series.observe(took.saturating_sub(waited).as_secs_f64()));
+        });
     }
 }
 
@@ -174,12 +180,14 @@ pub(crate) struct GaugeGuard(Gauge);
 impl GaugeGuard {
     /// Counts a request in flight.
     pub(crate) fn inflight(verb: Verb) -> Self {
-        let kind = if verb.is_read() { "readOnly" } else { "mutating" };
-        Self::one(&INFLIGHT, &vec![("request_kind", kind.to_owned())])
+        static KINDS: LazyLock<[Gauge; 2]> = LazyLock::new(|| {
+            ["mutating", "readOnly"]
+                .map(|kind| INFLIGHT.get_or_create(&vec![("request_kind", kind.to_owned())]).clone())
+        });
+        Self::one(KINDS[usize::from(verb.is_read())].clone())
     }
 
-    fn one(of: &Family<Labels, Gauge>, labels: &Labels) -> Self {
-        let gauge = of.get_or_create(labels).clone();
+    fn one(gauge: Gauge) -> Self {
         gauge.inc();
         Self(gauge)
     }
@@ -197,8 +205,9 @@ fn flow_labels(flow: &Flow) -> Labels {
 
 /// Records how long a request was queued.
 pub(crate) fn observe_wait(flow: &Flow, waited: Duration) {
-    let labels = [flow_labels(flow), vec![("execute", "true".to_owned())]].concat();
-    WAITED.get_or_create(&labels).observe(waited.as_secs_f64());
+    static SERIES: SeriesCache<Histogram> = SeriesCache::new();
+    let find = || WAITED.get_or_create(&[flow_labels(flow), vec![("execute", "true".to_owned())]].concat()).clone();
+    SERIES.record(&[&flow.level, &flow.schema], find, |series| series.observe(waited.as_secs_f64()));
 }
 
 /// Records a rejected request, with upstream's reason label.
@@ -231,7 +240,7 @@ impl WatchMetrics {
         ];
         let events = EVENTS.get_or_create(&what).clone();
         let labels = [vec![named("verb", "WATCH")], what, vec![named("component", "apiserver")]].concat();
-        Self { events, _open: GaugeGuard::one(&OPEN, &labels) }
+        Self { events, _open: GaugeGuard::one(OPEN.get_or_create(&labels).clone()) }
     }
 
     pub(crate) fn sent(&self) {
@@ -241,12 +250,10 @@ impl WatchMetrics {
 
 /// Records how long the store took for a write.
 pub(crate) fn observe_store_write(operation: &str, resource: &Resource, took: Duration) {
-    let labels = vec![
-        ("operation", operation.to_owned()),
-        ("group", resource.group.to_string()),
-        ("resource", resource.plural.to_string()),
-    ];
-    STORED.get_or_create(&labels).observe(took.as_secs_f64());
+    static SERIES: SeriesCache<Histogram> = SeriesCache::new();
+    let values = [operation, &resource.group, &resource.plural];
+    let labels = || ["operation", "group", "resource"].into_iter().zip(values.map(str::to_owned)).collect::<Labels>();
+    SERIES.record(&values, || STORED.get_or_create(&labels()).clone(), |series| series.observe(took.as_secs_f64()));
 }
 
 /// Records how long an admission webhook took, and whether the request was refused.

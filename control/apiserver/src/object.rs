@@ -290,7 +290,7 @@ pub(crate) fn prefix(resource: &Resource) -> String {
         "" => "core",
         group => group,
     };
-    format!("/registry/{group}/{}/", resource.plural)
+    ["/registry/", group, "/", &resource.plural, "/"].concat()
 }
 
 /// The end of the range of keys that start with a prefix.
@@ -306,7 +306,7 @@ pub(crate) fn prefix_end(prefix: &str) -> Bytes {
 /// An object's key below its resource's prefix.
 pub(crate) fn relative_key<'a>(namespace: Option<&str>, name: &'a str) -> Cow<'a, str> {
     match namespace {
-        Some(namespace) => Cow::Owned(format!("{namespace}/{name}")),
+        Some(namespace) => Cow::Owned([namespace, "/", name].concat()),
         None => Cow::Borrowed(name),
     }
 }

@@ -53,6 +53,8 @@ pub(crate) struct Context<'a> {
     pub tokens: &'a TokenAuthenticator,
 }
 
+/// All handlers but that of gets are boxed. Otherwise each request would allocate and copy the
+/// largest of their futures.
 pub(crate) async fn handle(
     context: &Context<'_>,
     served: Served,
@@ -60,10 +62,10 @@ pub(crate) async fn handle(
     call: Call,
 ) -> Result<Response<Body>, ApiError> {
     if merged_log::is_requested(path) {
-        return merged_log::stream(context, path, call).await;
+        return Box::pin(merged_log::stream(context, path, call)).await;
     }
     if path.is_pod_network() {
-        return pod_network::get(context, path, call).await;
+        return Box::pin(pod_network::get(context, path, call)).await;
     }
     check_scope(&served, path)?;
     let find = |name: &str| served.subresources.iter().copied().find(|subresource| subresource.name() == name);
@@ -75,27 +77,29 @@ pub(crate) async fn handle(
         path.name.clone().map(|name| Target { served: served.clone(), namespace: path.namespace.clone(), name });
     // Proxied requests have their own parameters, and another server handles them.
     match subresource.zip(target.as_ref()) {
-        Some((Subresource::Log, target)) if path.verb == Verb::Get => return log::stream(context, target, call).await,
+        Some((Subresource::Log, target)) if path.verb == Verb::Get => {
+            return Box::pin(log::stream(context, target, call)).await;
+        }
         Some((kind @ (Subresource::Exec | Subresource::Attach | Subresource::PortForward), target)) => {
-            admit_connection(context, target, connection(target, kind, path, &call)).await?;
-            return stream::connect(context, target, kind, call).await;
+            Box::pin(admit_connection(context, target, connection(target, kind, path, &call))).await?;
+            return Box::pin(stream::connect(context, target, kind, call)).await;
         }
         Some((Subresource::Proxy, target)) => {
-            admit_connection(context, target, connection(target, Subresource::Proxy, path, &call)).await?;
-            return proxy::forward(context, target, &path.tail, call).await;
+            Box::pin(admit_connection(context, target, connection(target, Subresource::Proxy, path, &call))).await?;
+            return Box::pin(proxy::forward(context, target, &path.tail, call)).await;
         }
         _ => call.check_manager(path.verb)?,
     }
     let encoder = ResponseEncoder { output: call.output(&served)?, include: Include::of(&call.query)?, served };
     let Some(target) = target else {
-        return collection(context, &encoder, path.namespace.as_deref(), path.verb, call).await;
+        return Box::pin(collection(context, &encoder, path.namespace.as_deref(), path.verb, call)).await;
     };
     if let Some(subresource) = subresource {
-        return subresource::handle(context, &encoder, &target, subresource, path.verb, call).await;
+        return Box::pin(subresource::handle(context, &encoder, &target, subresource, path.verb, call)).await;
     }
     let writer = context.writer;
     match path.verb {
-        Verb::Watch => watch(context, encoder, &target, call).await,
+        Verb::Watch => Box::pin(watch(context, encoder, &target, call)).await,
         Verb::Get if call.query.flag("export") => {
             Err(ApiError::bad_request("the export parameter, deprecated since v1.14, is no longer supported"))
         }
@@ -103,9 +107,9 @@ pub(crate) async fn handle(
             let version = call.query.get("resourceVersion").map(query::resource_version).transpose()?;
             read::get(&writer.storage, &encoder, &target, version).await
         }
-        Verb::Update => replace(context, &encoder, &target, Part::Main, call).await,
-        Verb::Patch => patch::patch(context, &encoder, &target, Part::Main, call).await,
-        Verb::Delete => delete::one(writer, &encoder, &target, call).await,
+        Verb::Update => Box::pin(replace(context, &encoder, &target, Part::Main, call)).await,
+        Verb::Patch => Box::pin(patch::patch(context, &encoder, &target, Part::Main, call)).await,
+        Verb::Delete => Box::pin(delete::one(writer, &encoder, &target, call)).await,
         Verb::Create | Verb::List | Verb::DeleteCollection | Verb::Other => Err(ApiError::method_not_allowed()),
     }
 }
@@ -137,7 +141,7 @@ async fn collection(
         Verb::List => {
             let options = call.query.list_options()?;
             let selection = Selection::new(&encoder.served, namespace, None, &options)?;
-            read::list(&writer.storage, encoder, &selection, &options).await
+            Box::pin(read::list(&writer.storage, encoder, &selection, &options)).await
         }
         Verb::Watch => {
             let options = call.query.list_options()?;
@@ -145,7 +149,7 @@ async fn collection(
             read::watch(&writer.storage, encoder.clone(), selection, options, call.stop).await
         }
         Verb::Create => create(writer, encoder, namespace, call).await,
-        Verb::DeleteCollection => delete::collection(writer, encoder, namespace, call).await,
+        Verb::DeleteCollection => Box::pin(delete::collection(writer, encoder, namespace, call)).await,
         Verb::Get | Verb::Update | Verb::Patch | Verb::Delete | Verb::Other => Err(ApiError::method_not_allowed()),
     }
 }

@@ -58,7 +58,7 @@ impl Target {
     }
 
     pub(crate) fn store_key(&self) -> Bytes {
-        format!("{}{}", object::prefix(&self.served), self.key()).into()
+        [object::prefix(&self.served), self.key()].concat().into()
     }
 
     /// Encodes an object for this target. `new` says whether the write creates it.

@@ -141,7 +141,10 @@ impl Element {
             "i" => Self::Index(rest.parse().map_err(|_| malformed("not a number".to_owned()))?),
             "k" => {
                 let fields: Map<String, Value> = skep_json::parse(rest.as_bytes())
-                    .and_then(serde_json::from_value)
+                    .and_then(|value| match value {
+                        Value::Object(fields) => Ok(fields),
+                        other => serde_json::from_value(other),
+                    })
                     .map_err(|error| malformed(error.to_string()))?;
                 Self::key(fields.into_iter().map(|(name, value)| (name.into(), Scalar(value))).collect())
             }

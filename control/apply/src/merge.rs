@@ -151,8 +151,10 @@ impl Managers {
         set.subtract(&UNOWNED);
         if !set.is_empty() {
             let id = writer.id(Operation::Update, kind.api_version);
-            let held = self.0.remove(&id).map(|owned| owned.set).unwrap_or_default();
-            let owned = Owned { api_version: kind.api_version.to_owned(), set: held.union(&set), time: writer.time() };
+            if let Some(held) = self.0.remove(&id) {
+                set = held.set.union(&set);
+            }
+            let owned = Owned { api_version: kind.api_version.to_owned(), set, time: writer.time() };
             self.0.insert(id, owned);
         }
         self.cap_updates();
@@ -222,7 +224,7 @@ impl Managers {
     fn reconcile_versions(&mut self, kind: &Kind<'_>) {
         self.0.retain(|_, owned| owned.api_version == kind.api_version || (kind.is_served)(&owned.api_version));
         for owned in self.0.values_mut() {
-            owned.set = owned.set.reconciled(&kind.shape.shapes, kind.shape.root);
+            owned.set.reconcile(&kind.shape.shapes, kind.shape.root);
         }
     }
 

@@ -228,9 +228,9 @@ impl Set {
 
     /// Adapts the set to a schema in which a list or map became atomic: an owner of something
     /// inside now owns all of it.
-    pub(crate) fn reconciled(&self, shapes: &Shapes, at: ShapeId) -> Self {
+    pub(crate) fn reconcile(&mut self, shapes: &Shapes, at: ShapeId) {
         let shape = shapes.shape(at);
-        let nodes = self.nodes.iter().map(|node| {
+        for node in self.nodes.iter_mut().filter(|node| !node.children.is_empty()) {
             let child = match (&node.element, shape) {
                 (Element::Field(name), Shape::Map { fields, rest }) => {
                     fields.get(name).map(|field| field.shape).or(*rest)
@@ -239,14 +239,13 @@ impl Set {
                 _ => None,
             };
             match child {
-                Some(id) if matches!(shapes.shape(id), Shape::Leaf) && !node.children.is_empty() => {
-                    Node { element: node.element.clone(), member: true, children: Self::new() }
+                Some(id) if matches!(shapes.shape(id), Shape::Leaf) => {
+                    (node.member, node.children) = (true, Self::new())
                 }
-                Some(id) => Node { children: node.children.reconciled(shapes, id), ..node.clone() },
-                None => node.clone(),
+                Some(id) => node.children.reconcile(shapes, id),
+                None => {}
             }
-        });
-        Self { nodes: nodes.collect() }
+        }
     }
 }
 

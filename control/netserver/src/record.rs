@@ -121,7 +121,7 @@ impl Record {
                 let entry = history::of_slice(change, parse(change.before.as_ref()).as_ref(), now.as_ref(), is_live);
                 Object::Slice(now.and_then(|now| Some((Encoded::of(&now.entry())?, SliceRecord::of(&now)))), entry)
             }
-            4 => Object::Pod(parse(now).and_then(pod)),
+            4 => Object::Pod(now.and_then(|json| placed_pod(json)).and_then(pod)),
             5 => Object::Policy(parse(now).and_then(|now: NetworkPolicy| {
                 let (entry, scope) = (Encoded::of(&now.entry())?, PolicyScope::of(&now, &name)?);
                 Some(PolicyRecord { entry, scope, subject_nodes: Vec::new() })
@@ -146,6 +146,12 @@ impl Record {
 /// The watch cache holds only objects that it has decoded itself.
 fn parse<T: DeserializeOwned>(json: Option<&Bytes>) -> Option<T> {
     skep_codec::from_slice(json?).ok()
+}
+
+/// A pod without a node and without an address has no entry, and is not decoded.
+fn placed_pod(json: &[u8]) -> Option<Pod> {
+    str::from_utf8(json).ok().filter(|text| text.contains("\"nodeName\"") || text.contains("\"podIP"))?;
+    skep_codec::from_slice(&skep_json::null_managed_fields(json)).ok()
 }
 
 fn node(mut node: Node, settings: &Settings) -> Option<(Encoded, (NodeRecord, NodePeer))> {

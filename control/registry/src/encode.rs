@@ -40,8 +40,11 @@ impl SerializeStruct for Fields {
     fn serialize_field<T: ?Sized + Serialize>(&mut self, name: &'static str, value: &T) -> Result<(), Error> {
         let out = match (self.of, name) {
             (Struct::Metadata, "resourceVersion") => return Ok(()),
-            (Struct::Object, "apiVersion" | "kind" | "metadata") => &mut self.first,
-            _ => &mut self.rest,
+            (Struct::Metadata, _) | (Struct::Object, "apiVersion" | "kind" | "metadata") => &mut self.first,
+            _ => {
+                self.rest.reserve(LEN.saturating_sub(self.rest.len()));
+                &mut self.rest
+            }
         };
         out.extend_from_slice(b",\"");
         out.extend_from_slice(name.as_bytes());

@@ -5,11 +5,14 @@
 //! Dropping the field would be silent, and an Event would not reach the user who applies the
 //! manifest.
 
+mod keys;
+
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 use skep_ingress_annotations::{Annotations, Finding, Verdict};
 
+use self::keys::Keys;
 use crate::field::Path;
 use crate::volume_binding::LOCAL_VOLUME_DRIVER;
 use crate::warning::WARNINGS_MAX;
@@ -125,9 +128,8 @@ pub fn ignored_fields(group: &str, plural: &str, new: &[u8], old: Option<&[u8]>)
         .filter_map(|row| Some((if row.0 == resource { "" } else { template.filter(|_| row.0 == "pods")? }, row)))
         .collect();
     if !rows.is_empty() {
-        let keys = sorted_keys(std::str::from_utf8(new).unwrap_or_default());
-        let has = |names: &str| names.split('|').any(|name| has_key(&keys, name));
-        rows.retain(|(_, row)| has(row.2) && row.1.iter().flat_map(|part| part.split('.')).all(has));
+        let keys = Keys::of(new);
+        rows.retain(|(_, row)| keys.may_have(row.1.last().and_then(|part| part.rsplit('.').next()), row.2));
     }
     if rows.is_empty() {
         return Vec::new();
@@ -174,19 +176,6 @@ fn template_path(resource: &str) -> Option<&'static str> {
         "deployments.apps" | "replicasets.apps" | "statefulsets.apps" | "daemonsets.apps" => Some("spec.template"),
         _ => None,
     }
-}
-
-/// All keys without a colon in compact JSON, and possibly some other strings.
-fn sorted_keys(json: &str) -> Vec<&str> {
-    let mut keys: Vec<&str> =
-        json.split(':').filter_map(|before| Some(before.strip_suffix('"')?.rsplit_once('"')?.1)).collect();
-    keys.sort_unstable();
-    keys
-}
-
-fn has_key(sorted: &[&str], pattern: &str) -> bool {
-    let start = pattern.trim_end_matches('*');
-    sorted.get(sorted.partition_point(|key| *key < start)).is_some_and(|key| is_match(pattern, key))
 }
 
 fn is_match(pattern: &str, key: &str) -> bool {

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use http::{Method, Request, Response, StatusCode, Version};
 use http_body::Body;
 use http_body_util::{Either, Empty};
@@ -200,8 +201,7 @@ where
             tokio::select! {
                 biased;
                 () = task => {}
-                () = evicted.cancelled() => {}
-                () = cut.cancelled() => {}
+                _ = when_woken(cut.run_until_cancelled(evicted.cancelled())) => {}
             }
         });
     }
@@ -251,19 +251,23 @@ where
     let silent = only_if(tokio::time::sleep(limits.header_timeout), || requests.count.load(Ordering::Relaxed) == 0);
     let is_unauthenticated = || connection.account().is_none();
     let expiry = tokio::time::timeout(limits.unauthenticated_timeout, requests.too_many.notified());
-    let served = tokio::select! {
-        served = serving.as_mut() => Some(served),
-        () = silent => return tracing::debug!(%peer, "client sent no request in time"),
-        () = only_if(expiry, is_unauthenticated) => {
-            connection.count_close("unauthenticated");
-            None
+    let is_silent = when_woken(async {
+        tokio::select! {
+            () = silent => return true,
+            () = only_if(expiry, is_unauthenticated) => connection.count_close("unauthenticated"),
+            () = stop.cancelled() => {}
+            () = connection.draining() => {}
         }
-        () = stop.cancelled() => None,
-        () = connection.draining() => None,
+        false
+    });
+    let served = tokio::select! {
+        served = serving.as_mut() => Ok(served),
+        is_silent = is_silent => Err(is_silent),
     };
     let served = match served {
-        Some(served) => served,
-        None => {
+        Ok(served) => served,
+        Err(Some(true)) => return tracing::debug!(%peer, "client sent no request in time"),
+        Err(_) => {
             serving.as_mut().graceful_shutdown();
             tokio::select! {
                 served = serving => served,
@@ -274,6 +278,12 @@ where
     if let Err(error) = served {
         tracing::debug!(%peer, error, "connection failed");
     }
+}
+
+/// Polls `event` only after its own wakeups, not after those of each request. Polling a token takes
+/// locks that all connections share.
+async fn when_woken<F: Future>(event: F) -> Option<F::Output> {
+    FuturesUnordered::from_iter([event]).next().await
 }
 
 /// Completes after `event` if `condition` holds then, and otherwise never.

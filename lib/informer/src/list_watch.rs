@@ -346,6 +346,9 @@ struct ParsedLine {
 }
 
 fn parse_line(line: &Bytes) -> Result<ParsedLine, WatchError> {
+    if let Some(parsed) = parse_own_line(line) {
+        return Ok(parsed);
+    }
     let Line { kind, object } = serde_json::from_slice(line)?;
     if kind == "ERROR" {
         let status: Status = serde_json::from_str(object.get())?;
@@ -365,14 +368,28 @@ fn parse_line(line: &Bytes) -> Result<ParsedLine, WatchError> {
     })
 }
 
+/// A new or changed object as Skep's API server writes it. Only its metadata is read.
+fn parse_own_line(line: &Bytes) -> Option<ParsedLine> {
+    let rest = line.strip_prefix(br#"{"type":""#)?;
+    let rest = rest.strip_prefix(b"MODIFIED").or_else(|| rest.strip_prefix(b"ADDED"))?;
+    let json = rest.strip_prefix(br#"","object":"#)?.strip_suffix(b"}\n")?;
+    let (object, version) = with_metadata(skep_json::leading_metadata(json)?, line.slice_ref(json));
+    Some(ParsedLine { event: Some(WatchEvent::Apply(object)), version })
+}
+
 /// An object and its resource version.
 fn read_object(json: &Bytes) -> serde_json::Result<(RawObject, String)> {
     let Object { metadata } = serde_json::from_slice(json)?;
+    Ok(with_metadata(metadata, json.clone()))
+}
+
+/// `metadata` borrows from the memory of `json`.
+fn with_metadata(metadata: Meta<'_>, json: Bytes) -> (RawObject, String) {
     let Meta { namespace, name, resource_version, managed_fields } = metadata;
-    let managed = managed_fields.map_or(0..0, |managed| byte_range(json, managed.get()));
+    let managed = managed_fields.map_or(0..0, |managed| byte_range(&json, managed.get()));
     let version = resource_version.parse().unwrap_or(0);
-    let json = Json { object: json.clone(), managed };
-    Ok((RawObject { namespace, name, version, json }, resource_version))
+    let json = Json { object: json, managed };
+    (RawObject { namespace, name, version, json }, resource_version)
 }
 
 /// The byte range of `part` in `whole`.
@@ -471,5 +488,18 @@ pub(crate) mod tests {
             rest.push(line);
         }
         assert_eq!(rest, ["one\n", "two\n", "three\n", "four\n"]);
+    }
+
+    #[test]
+    fn a_line_of_skep_gives_the_same_object_on_both_paths() {
+        let metadata = json!({"resourceVersion": "7", "managedFields": [{}], "name": "a", "namespace": "b"});
+        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {}});
+        let line = |kind| Bytes::from(format!("{}\n", json!({"type": kind, "object": object})));
+        let Some(WatchEvent::Apply(own)) = parse_own_line(&line("ADDED")).unwrap().event else { panic!("not added") };
+        let Some(WatchEvent::Delete(other)) = parse_line(&line("DELETED")).unwrap().event else {
+            panic!("not deleted")
+        };
+        let parts = |it: RawObject| (it.namespace, it.name, it.version, it.json.object, it.json.managed);
+        assert_eq!(parts(own), parts(other));
     }
 }

@@ -11,11 +11,13 @@
 
 mod encoded;
 mod parse;
+mod stored;
 
 use serde_json::Value;
 
 pub use encoded::check_encoded;
 pub use parse::{Bounded, parse};
+pub use stored::{leading_metadata, null_managed_fields};
 
 /// The nesting depth of objects and arrays in an API object. The object itself is the first level.
 /// A deeper request, or a patch with a deeper result, is rejected.

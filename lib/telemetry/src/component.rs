@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use http::{Method, StatusCode};
 
-use crate::metrics::{Buckets, Counter, Family, Gauge, Histograms, Labels, Registry};
+use crate::metrics::{Buckets, Counter, Family, Gauge, Histogram, Histograms, Labels, Registry};
 use crate::process;
+use crate::series::SeriesCache;
 
 /// A part of Skep that is a separate binary upstream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,6 +31,7 @@ struct Metrics {
     client: Registry,
     requests: Family<Labels, Counter>,
     latency: Histograms,
+    series: SeriesCache<(Counter, Histogram)>,
     slis: Registry,
     health: Family<Labels, Gauge>,
     checks: Family<Labels, Counter>,
@@ -46,6 +48,7 @@ impl Metrics {
             latency: client.histograms("rest_client_request_duration_seconds", "Latency of API requests", buckets),
             health: slis.gauges("kubernetes_healthcheck", "Last result of a health check: 1 if it passed"),
             checks: slis.counters("kubernetes_healthchecks", "Health checks, by result"),
+            series: SeriesCache::new(),
             client,
             slis,
         }
@@ -88,11 +91,17 @@ impl Component {
     /// Records a request of this component to the API server, as `k8s.io/client-go` does. `code` is
     /// `None` if there was no response.
     pub fn observe_request(self, method: &Method, host: &str, code: Option<StatusCode>, took: Duration) {
-        let code = code.as_ref().map_or("<error>", StatusCode::as_str).to_owned();
-        let labels = vec![("code", code), ("method", method.to_string()), ("host", host.to_owned())];
-        self.state().requests.get_or_create(&labels).inc();
-        let labels = vec![("verb", method.to_string()), ("host", host.to_owned())];
-        self.state().latency.get_or_create(&labels).observe(took.as_secs_f64());
+        let (state, code) = (self.state(), code.as_ref().map_or("<error>", StatusCode::as_str));
+        let find = || {
+            let labels = vec![("code", code.to_owned()), ("method", method.to_string()), ("host", host.to_owned())];
+            let requests = state.requests.get_or_create(&labels).clone();
+            let labels = vec![("verb", method.to_string()), ("host", host.to_owned())];
+            (requests, state.latency.get_or_create(&labels).clone())
+        };
+        state.series.record(&[code, method.as_str(), host], find, |(requests, latency)| {
+            requests.inc();
+            latency.observe(took.as_secs_f64());
+        });
     }
 
     fn state(self) -> &'static Metrics {

@@ -16,6 +16,7 @@ mod file;
 mod logging;
 mod metrics;
 mod process;
+mod series;
 mod text;
 mod traces;
 
@@ -23,5 +24,6 @@ pub use component::Component;
 pub use file::{LogFile, LogFileOptions};
 pub use logging::{InitError, Settings, init};
 pub use metrics::{Buckets, Counter, Family, Gauge, Histogram, Histograms, Labels, Registry};
+pub use series::SeriesCache;
 pub use text::{CONTENT_TYPE, Distribution, Sample, labels, write_histograms, write_metric, write_pressure};
 pub use traces::{RecordedSpans, TracesError, finish_traces, layer as traces_layer, receive_span, send_span};

@@ -1,5 +1,7 @@
 //! Parses a request's path, like `RequestInfo` in `k8s.io/apiserver/pkg/endpoints/request`.
 
+use std::borrow::Cow;
+
 use http::Method;
 use percent_encoding::percent_decode_str;
 use skep_rbac::Action;
@@ -129,15 +131,17 @@ impl Verb {
 
 /// Parses a request. `None` if a decoded segment of the path is not UTF-8.
 pub(crate) fn parse(method: &Method, path: &str, watch: bool) -> Option<Path> {
-    let mut segments = Vec::new();
+    let mut segments = Vec::with_capacity(8);
+    let is_escaped = path.contains('%');
     for raw in path.split('/').filter(|s| !s.is_empty()) {
-        segments.push(percent_decode_str(raw).decode_utf8().ok()?.into_owned());
+        segments.push(if is_escaped { percent_decode_str(raw).decode_utf8().ok()? } else { Cow::Borrowed(raw) });
     }
-    let parts: Vec<&str> = segments.iter().map(String::as_str).collect();
+    let parts: Vec<&str> = segments.iter().map(|segment| &**segment).collect();
+    let non_resource = || Some(Path::NonResource(parts.iter().map(|part| (*part).to_owned()).collect()));
     let (group, version, rest) = match parts.as_slice() {
         ["api", version, rest @ ..] if !rest.is_empty() => ("", *version, rest),
         ["apis", group, version, rest @ ..] if !rest.is_empty() => (*group, *version, rest),
-        _ => return Some(Path::NonResource(segments)),
+        _ => return non_resource(),
     };
     let mut found = RequestInfo { group: group.to_owned(), version: version.to_owned(), ..RequestInfo::default() };
     // The deprecated form of a watch: `/watch` before the path of a collection or an object.
@@ -159,7 +163,7 @@ pub(crate) fn parse(method: &Method, path: &str, watch: bool) -> Option<Path> {
             found.resource = (*resource).to_owned();
             found.name = Some((*name).to_owned());
         }
-        _ if is_watch_path => return Some(Path::NonResource(segments)),
+        _ if is_watch_path => return non_resource(),
         [resource, name, subresource] if *subresource != "proxy" => {
             found.resource = (*resource).to_owned();
             found.name = Some((*name).to_owned());
@@ -171,7 +175,7 @@ pub(crate) fn parse(method: &Method, path: &str, watch: bool) -> Option<Path> {
             found.subresource = Some("proxy".to_owned());
             found.tail = after(path, segments.len() - tail.len()).to_owned();
         }
-        _ => return Some(Path::NonResource(segments)),
+        _ => return non_resource(),
     }
     found.verb = match Verb::of(method, found.name.is_some(), watch) {
         verb if !is_watch_path => verb,

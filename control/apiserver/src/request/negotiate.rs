@@ -84,9 +84,12 @@ impl Output {
         offered: &str,
         has: impl Fn(Form, Encoding) -> bool,
     ) -> Result<Self, ApiError> {
-        let accept: Vec<&str> = headers.get_all(header::ACCEPT).iter().filter_map(|v| v.to_str().ok()).collect();
-        let accept = accept.join(",");
         let (pretty, gzip) = (pretty(headers, query), takes_gzip(headers));
+        let values = headers.get_all(header::ACCEPT);
+        if values.iter().all(|value| value == "application/json" || value == "application/json, */*") {
+            return Ok(Self { pretty, gzip, ..Self::JSON });
+        }
+        let accept = values.iter().filter_map(|v| v.to_str().ok()).collect::<Vec<_>>().join(",");
         if accept.trim().is_empty() {
             return Ok(Self { pretty, gzip, ..Self::JSON });
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::{Response, StatusCode, header};
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
@@ -339,13 +339,9 @@ pub(crate) fn metadata_of(mut object: Value) -> Value {
 
 /// Like [`metadata_of`], from encoded bytes: copies the metadata and skips the rest.
 fn encoded_metadata(object: &Cached) -> Vec<u8> {
-    #[derive(Deserialize)]
-    struct Whole<'a> {
-        #[serde(borrow)]
-        metadata: &'a RawValue,
+    let head: &[u8] = br#"{"apiVersion":"meta.k8s.io/v1","kind":"PartialObjectMetadata","metadata":"#;
+    match skep_json::leading_metadata::<&RawValue>(object.bytes()) {
+        Some(metadata) => [head, metadata.get().as_bytes(), b"}"].concat(),
+        None => encoded(&metadata(object)),
     }
-    let whole = serde_json::from_slice::<Whole<'_>>(object.bytes());
-    let metadata = whole.as_ref().map_or("{}", |whole| whole.metadata.get());
-    format!("{{\"kind\":\"PartialObjectMetadata\",\"apiVersion\":\"meta.k8s.io/v1\",\"metadata\":{metadata}}}")
-        .into_bytes()
 }

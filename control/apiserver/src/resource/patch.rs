@@ -72,6 +72,17 @@ impl Patch {
         Ok(Self::Strategic(value))
     }
 
+    /// The object to patch. It lacks managed fields that the patch cannot change: an update without
+    /// them keeps the stored ones.
+    fn base(&self, current: &Cached) -> Value {
+        let (Self::Merge(patch) | Self::Strategic(patch)) = self else { return current.value() };
+        let metadata = patch.get("metadata").and_then(Value::as_object);
+        if metadata.is_some_and(|fields| fields.keys().any(|key| key.ends_with("managedFields"))) {
+            return current.value();
+        }
+        serde_json::from_slice(&skep_json::null_managed_fields(current.bytes())).unwrap_or_default()
+    }
+
     /// The object's shape says how lists are merged. Without a shape, strategic merge is not
     /// supported.
     pub(super) fn apply(&self, mut value: Value, shape: Option<&ObjectShape>) -> Result<Value, ApiError> {
@@ -103,7 +114,7 @@ pub(super) async fn patch(
     call: Call,
 ) -> Result<Response<Body>, ApiError> {
     if negotiate::is_apply(&call.headers) {
-        return apply::apply(context, encoder, target, part, call).await;
+        return Box::pin(apply::apply(context, encoder, target, part, call)).await;
     }
     let dry_run = call.query.dry_run()?;
     let validation = call.query.field_validation()?;
@@ -112,7 +123,7 @@ pub(super) async fn patch(
     // Custom resources have no merge keys.
     let merged = target.served.definition.is_none().then(|| target.served.strategy.shape());
     let mut change = |current: &Cached, _: &dyn skep_registry::Object| {
-        let value = patch.apply(current.value(), merged.as_ref())?;
+        let value = patch.apply(patch.base(current), merged.as_ref())?;
         // A patch that removes the whole metadata would remove the finalizers and owners too.
         if value.pointer("/metadata/name").and_then(Value::as_str).is_none_or(str::is_empty) {
             return Err(ApiError::bad_request(format!(

@@ -44,17 +44,17 @@ pub(super) async fn handle(
             Verb::Patch => patch::patch(context, encoder, target, Part::Other(subresource), call).await,
             _ => Err(ApiError::method_not_allowed()),
         },
-        (Subresource::Eviction, Verb::Create) => eviction::evict(writer, target, call, encoder.output).await,
+        (Subresource::Eviction, Verb::Create) => Box::pin(eviction::evict(writer, target, call, encoder.output)).await,
         (Subresource::Scale, Verb::Get) => {
             let current = writer.storage.current(target).await?;
             scale_response(target, &current, encoder.output)
         }
-        (Subresource::Scale, Verb::Update | Verb::Patch) => scale(writer, target, call, encoder.output).await,
+        (Subresource::Scale, Verb::Update | Verb::Patch) => Box::pin(scale(writer, target, call, encoder.output)).await,
         (Subresource::Binding, Verb::Create) => bind_pod(context, target, call, encoder.output).await,
         (Subresource::Finalize, Verb::Update) => {
             replace(context, encoder, target, Part::Other(subresource), call).await
         }
-        (Subresource::Token, Verb::Create) => token::create(context, target, call, encoder.output).await,
+        (Subresource::Token, Verb::Create) => Box::pin(token::create(context, target, call, encoder.output)).await,
         _ => Err(ApiError::method_not_allowed()),
     }
 }

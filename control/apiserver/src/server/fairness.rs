@@ -113,7 +113,7 @@ impl Fairness {
             let seat = Seat { fairness: Arc::clone(self), ticket, started: Instant::now() };
             (Turn { flow, level_uid, seat: Some(seat) }, waits)
         };
-        if !matches!(tokio::time::timeout(TIMEOUT, waits).await, Ok(Ok(()))) {
+        if waits.is_empty() && !matches!(tokio::time::timeout(TIMEOUT, waits).await, Ok(Ok(()))) {
             metrics::observe_refusal(&turn.flow, "time-out");
             return Err(turn.flow);
         }

@@ -88,7 +88,8 @@ impl ApiServer {
                 notice(credential);
             }
             let (user, not_after_s) = (Arc::new(user), credential.map(|it| it.not_after_s));
-            let (server, watches) = (server.clone(), watches.clone());
+            // Requests count references of their connection, not those of the whole server.
+            let (server, watches) = (Arc::new(server.clone()), watches.child_token());
             service_fn(move |request: Request<Incoming>| {
                 let (server, user, stop) = (server.clone(), user.clone(), watches.clone());
                 if let Some(not_after_s) = not_after_s {

@@ -71,8 +71,8 @@ pub(super) fn after_create(
 pub(super) struct Update<'a> {
     pub old: &'a dyn Object,
     pub new: &'a dyn Object,
-    /// The stored managed fields.
-    pub held: &'a ManagedFields,
+    /// The stored managed fields. They are taken if they stay as they are.
+    pub held: &'a mut ManagedFields,
     /// The managed fields that the client sent.
     pub given: ManagedFields,
 }
@@ -83,7 +83,7 @@ pub(super) fn after_update(options: &WriteOptions, target: &Target, part: Part, 
     let name = match &options.field_manager {
         FieldManager::Named(name) => name,
         FieldManager::Applied => return given,
-        FieldManager::Untracked => return held.clone(),
+        FieldManager::Untracked => return held.take(),
     };
     // Clients can set managed fields only through the main object.
     let given = given.filter(|given| options.request.subresource.is_empty() && Some(given) != held.as_ref());
@@ -97,7 +97,7 @@ pub(super) fn after_update(options: &WriteOptions, target: &Target, part: Part, 
     let mut managers = match given {
         Some(managers) => managers,
         None if changed => Managers::decode(held.as_deref().unwrap_or_default()).unwrap_or_default(),
-        None => return held.clone(),
+        None => return held.take(),
     };
     // Objects without managed fields get none until somebody uses server-side apply.
     if changed && !managers.is_empty() {

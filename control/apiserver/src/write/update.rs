@@ -7,7 +7,7 @@ use skep_registry::{FieldError, FieldErrorKind, Object, Subresource};
 
 use super::attempt::{self, Change, Draft, Stored};
 use super::create::ensure_namespace;
-use super::managed_fields::{self, ManagedFields};
+use super::managed_fields::{self, FieldManager, ManagedFields};
 use super::{WriteOptions, Writer, decoded};
 use crate::object::{self, Cached};
 use crate::response::status::{ApiError, reject_invalid};
@@ -68,7 +68,7 @@ struct Update<'a, 'b> {
 
 impl Update<'_, '_> {
     fn track(&mut self, new: &dyn Object, old: &dyn Object) -> ManagedFields {
-        let update = managed_fields::Update { old, new, held: &self.held, given: self.given.take() };
+        let update = managed_fields::Update { old, new, held: &mut self.held, given: self.given.take() };
         managed_fields::after_update(self.options, self.target, self.part, update)
     }
 }
@@ -84,10 +84,13 @@ impl Change for Update<'_, '_> {
         let mut old = decoded(target, &cached)?;
         // The new object gets the defaults, so one that the stored object lacks is no change.
         target.served.strategy.default(&mut *old);
+        // Only server-side apply reads the managed fields. Other edits would copy them.
+        let is_apply = matches!(self.options.field_manager, FieldManager::Applied);
+        let held = old.meta_mut().managed_fields.take_if(|_| !is_apply);
         let mut new = (self.edit)(&cached, &*old)?;
         check_preconditions(target, &cached, &*old, &*new)?;
         ensure_namespace(&mut *new, target.namespace.as_deref())?;
-        self.held = old.meta_mut().managed_fields.take();
+        self.held = held.or_else(|| old.meta_mut().managed_fields.take());
         self.given = new.meta_mut().managed_fields.take();
         retain_metadata(target, &mut *new, &*old);
         // For the main object, the client owns the fields as it sent them. For other parts, it owns

@@ -46,6 +46,9 @@ pub(super) struct Report {
     next_type: Cell<&'static str>,
     /// The size of the large list items so far.
     item_bytes: Cell<usize>,
+    /// Whether the decoder is inside a `fieldsV1`. Upstream keeps its text, so neither zeros nor
+    /// duplicates count there.
+    is_opaque: Cell<bool>,
     /// The kind, if its zeros are checked.
     root: Option<Place>,
     /// Whether there is a zero that the kind does not keep.
@@ -58,7 +61,7 @@ impl Report {
     }
 
     fn note_zero(&self, path: Option<&FieldPath<'_>>) {
-        if !self.has_zeros.get() {
+        if !self.has_zeros.get() && !self.is_opaque.get() {
             self.has_zeros.set(self.place(path).is_some_and(Place::omits_zero));
         }
     }
@@ -228,9 +231,13 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Tracked<'_, D> {
                 let given = given.map_or_else(|| ZERO_TIME.to_string().into(), |Text(given)| representable(given));
                 visitor.visit_newtype_struct(StrDeserializer::new(&given))
             }
-            _ => self
-                .inner
-                .deserialize_newtype_struct(name, Tracked { inner: visitor, path: self.path, report: self.report }),
+            _ => {
+                let Self { inner, path, report } = self;
+                let outer = report.is_opaque.replace(name == "FieldsV1");
+                let value = inner.deserialize_newtype_struct(name, Tracked { inner: visitor, path, report });
+                report.is_opaque.set(outer);
+                value
+            }
         }
     }
 
@@ -382,6 +389,7 @@ impl<'de> Keys<'de> {
         if self.few.len() == FEW {
             return self.more.insert(key);
         }
+        self.few.reserve_exact(FEW - self.few.len());
         self.few.push(key);
         true
     }
@@ -420,7 +428,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Fields<'_, 'de, A> {
         if key == skep_json::RESERVED_KEY {
             return Err(A::Error::custom(skep_json::Excess::Key));
         }
-        if !self.keys.insert(key.clone()) {
+        if !report.is_opaque.get() && !self.keys.insert(key.clone()) {
             let path = FieldPath { parent: *path, segment: Segment::Field(&key) };
             add(&mut report.strict_errors.borrow_mut().duplicates, Some(&path));
         }

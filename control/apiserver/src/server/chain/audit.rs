@@ -10,10 +10,10 @@ use crate::response::status::ApiError;
 use crate::server::Inner;
 
 pub(super) fn step(server: &Inner, mut call: Call, next: Next) -> Answer<'_> {
+    let Some(record) = server.audit.as_ref().and_then(|log| log.begin(&mut call)) else {
+        return next.run(server, call);
+    };
     Box::pin(async move {
-        let Some(record) = server.audit.as_ref().and_then(|log| log.begin(&mut call)) else {
-            return next.run(server, call).await;
-        };
         let output = Output::of_error(&call.headers);
         let answer = catch_future(async { next.run(server, call).await }).await;
         Ok(match answer.unwrap_or_else(|panic| Err(panic.into())) {

@@ -8,6 +8,9 @@ use crate::response::status::ApiError;
 use crate::server::{Inner, non_resource};
 
 pub(super) fn step(server: &Inner, mut call: Call, next: Next) -> Answer<'_> {
+    if !call.user.is_anonymous() && call.connection.as_ref().is_none_or(|connection| connection.account().is_some()) {
+        return next.run(server, call);
+    }
     Box::pin(async move {
         if call.user.is_anonymous() {
             match server.tokens.authenticate(&server.writer.storage, &call.headers, call.connection.as_ref()).await? {

@@ -12,15 +12,13 @@ use crate::response::status::ApiError;
 use crate::server::Inner;
 
 pub(super) fn step(server: &Inner, mut call: Call, next: Next) -> Answer<'_> {
+    let Some(other) = Impersonation::of(&call.headers).transpose() else { return next.run(server, call) };
     Box::pin(async move {
-        if let Some(other) =
-            Impersonation::of(&call.headers).map_err(|error| ApiError::bad_request(error.to_string()))?
-        {
-            let verb = allowing_verb(server, &mut call, &other).await?;
-            tracing::debug!(user = call.user.name, headers = ?other, "request impersonates another user");
-            call.user = Arc::new(other.into_user_info(verb));
-            call.annotations.impersonate(&call.user);
-        }
+        let other = other.map_err(|error| ApiError::bad_request(error.to_string()))?;
+        let verb = allowing_verb(server, &mut call, &other).await?;
+        tracing::debug!(user = call.user.name, headers = ?other, "request impersonates another user");
+        call.user = Arc::new(other.into_user_info(verb));
+        call.annotations.impersonate(&call.user);
         next.run(server, call).await
     })
 }

@@ -29,10 +29,10 @@ pub(super) fn step(server: &Inner, call: Call, _: Next) -> Answer<'_> {
     Box::pin(async move {
         let info = Arc::clone(&call.info);
         if let Some(remote) = server.aggregator.remote(&info) {
-            return aggregation::forward(&server.aggregator, &remote, call).await;
+            return Box::pin(aggregation::forward(&server.aggregator, &remote, call)).await;
         }
         match &*info {
-            Path::NonResource(segments) => non_resource::handle(server, segments, call).await,
+            Path::NonResource(segments) => Box::pin(non_resource::handle(server, segments, call)).await,
             Path::Resource(info) => resource(server, info, call).await,
         }
     })
@@ -46,7 +46,7 @@ async fn resource(server: &Inner, info: &RequestInfo, mut call: Call) -> Result<
             // The resource may have just been installed through another server.
             server.writer.storage.catch_up().await?;
             if let Some(remote) = server.aggregator.remote(&call.info) {
-                return aggregation::forward(&server.aggregator, &remote, call).await;
+                return Box::pin(aggregation::forward(&server.aggregator, &remote, call)).await;
             }
             find().ok_or_else(ApiError::no_such_path)?
         }
@@ -92,7 +92,7 @@ async fn handle(
     served: Served,
     info: &RequestInfo,
     call: Call,
-    metrics: &RequestMetrics,
+    metrics: &RequestMetrics<'_>,
 ) -> Result<Response<Body>, ApiError> {
     let context = Context {
         writer: &server.writer,
@@ -108,14 +108,17 @@ async fn handle(
     let handled = Box::pin(async {
         match served.is_stored() {
             true if served.definition.is_some() && !info.is_long_running() => {
-                custom(&context, served, info, call).await
+                Box::pin(custom(&context, served, info, call)).await
             }
             true => resource::handle(&context, served, info, call).await,
             false if info.group == resource_metrics::GROUP => {
-                resource_metrics::handle(server.sampler.as_ref(), &server.writer.storage, served, info, call).await
+                Box::pin(resource_metrics::handle(server.sampler.as_ref(), &server.writer.storage, served, info, call))
+                    .await
             }
-            false if info.verb.is_read() => component_status::handle(&server.writer.storage, served, info, call).await,
-            false => review::handle(&context, &served, info, call).await,
+            false if info.verb.is_read() => {
+                Box::pin(component_status::handle(&server.writer.storage, served, info, call)).await
+            }
+            false => Box::pin(review::handle(&context, &served, info, call)).await,
         }
     });
     match limit {
