@@ -98,6 +98,8 @@ enum Name {
     Workloads,
     /// API server throughput and memory, compared with its own store or with kube-apiserver.
     Api,
+    /// Instructions of the API server for a get, a create and a bind. Needs valgrind.
+    Instructions,
     /// Pod startup time and idle overhead, compared with bare CRI calls and the upstream kubelet.
     Node,
     /// Scheduling throughput on thousands of nodes, compared with kube-scheduler.
@@ -156,6 +158,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         Name::Scheduler => scheduler::run(profile, args.peer.as_deref(), &args.rest, &mut results)?,
         Name::Scale => scale::run(profile, args.peer.as_deref(), &args.rest, &mut results)?,
         Name::Api => api::run(profile, args.peer.as_deref().zip(args.etcd.as_deref()), &mut results)?,
+        Name::Instructions => api::count_instructions(profile, &mut results)?,
         Name::Store => store::run(profile, args.etcd.as_deref(), &mut results)?,
     }
     results.end();

@@ -54,6 +54,8 @@ struct Level {
     running: u32,
     /// How many requests wait in the queues.
     waiting: usize,
+    /// The queue that got the latest request. Usually no other one waits, so none is searched.
+    latest: usize,
     /// The start of the latest dispatched request, in virtual time.
     clock: f64,
     queues: Vec<Queue>,
@@ -184,6 +186,7 @@ impl Levels {
         if let Some(level) = self.levels.get_mut(&ticket.level) {
             level.queues[queue].waiting.push_back(Waiting { id: ticket.id, seats, arrived: level.clock });
             level.waiting += 1;
+            level.latest = queue;
         }
         Ok(Some(ticket))
     }
@@ -259,6 +262,11 @@ impl Level {
     fn next(&self) -> Option<(usize, u32)> {
         if self.waiting == 0 {
             return None;
+        }
+        if self.waiting == 1
+            && let Some(only) = self.queues[self.latest].waiting.front()
+        {
+            return Some((self.latest, only.seats));
         }
         let starts = self.queues.iter().enumerate().filter_map(|(index, queue)| Some((index, queue.start()?)));
         let (index, _) = starts.min_by(|(_, a), (_, b)| a.total_cmp(b))?;

@@ -111,7 +111,9 @@ impl<K: Watchable> Cache<K> {
         }
         let mut entries = Entries::new(name, index_func);
         for entry in self.objects.values().flat_map(BTreeMap::values) {
-            entries.insert(entry, &self.recent);
+            if let Some(object) = entry.object(&self.recent) {
+                entries.insert(entry, &object);
+            }
         }
         self.indexes.push(entries);
         self.indexes.len() - 1
@@ -175,13 +177,18 @@ impl<K: Watchable> Cache<K> {
     }
 
     fn index_change(&mut self, change: &EntryChange<K>) {
-        for entries in &mut self.indexes {
-            if let Some(old) = &change.old {
-                entries.remove(old, &self.recent);
-            }
-            if let Some(new) = &change.new {
-                entries.insert(new, &self.recent);
-            }
+        if self.indexes.is_empty() {
+            return;
+        }
+        if let Some(old) = &change.old
+            && let Some(object) = old.object(&self.recent)
+        {
+            self.indexes.iter_mut().for_each(|entries| entries.remove(old, &object));
+        }
+        if let Some(new) = &change.new
+            && let Some(object) = new.object(&self.recent)
+        {
+            self.indexes.iter_mut().for_each(|entries| entries.insert(new, &object));
         }
     }
 

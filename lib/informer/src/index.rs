@@ -67,14 +67,14 @@ impl<K: Watchable> Entries<K> {
         Self { name, index_func, objects: HashMap::new() }
     }
 
-    pub(crate) fn insert(&mut self, entry: &Arc<Entry<K>>, recent: &RecentlyDecoded<K>) {
-        for key in self.keys(entry, recent) {
+    pub(crate) fn insert(&mut self, entry: &Arc<Entry<K>>, object: &K) {
+        for key in self.keys(object) {
             self.objects.entry(key).or_default().insert(address(entry), Arc::clone(entry));
         }
     }
 
-    pub(crate) fn remove(&mut self, entry: &Arc<Entry<K>>, recent: &RecentlyDecoded<K>) {
-        for key in self.keys(entry, recent) {
+    pub(crate) fn remove(&mut self, entry: &Arc<Entry<K>>, object: &K) {
+        for key in self.keys(object) {
             if let Some(objects) = self.objects.get_mut(&key) {
                 objects.remove(&address(entry));
                 if objects.is_empty() {
@@ -84,11 +84,8 @@ impl<K: Watchable> Entries<K> {
         }
     }
 
-    fn keys(&self, entry: &Entry<K>, recent: &RecentlyDecoded<K>) -> Vec<String> {
-        entry
-            .object(recent)
-            .and_then(|object| skep_supervisor::catch(|| (self.index_func)(&object)).ok())
-            .unwrap_or_default()
+    fn keys(&self, object: &K) -> Vec<String> {
+        skep_supervisor::catch(|| (self.index_func)(object)).unwrap_or_default()
     }
 
     pub(crate) fn get(&self, key: &str) -> impl Iterator<Item = &Arc<Entry<K>>> {

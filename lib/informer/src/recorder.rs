@@ -194,7 +194,10 @@ async fn write(
     let event = build(source, emitted);
     let namespace = event.metadata.namespace.clone().unwrap_or_default();
     let name = event.metadata.name.clone().unwrap_or_default();
-    Api::<Event>::namespaced(client.clone(), &namespace).create(&PostParams::default(), &event).await?;
+    // `Api::create` would decode the response.
+    let body = serde_json::to_vec(&event).map_err(kube::Error::SerdeError)?;
+    let request = kube::core::Request::new(Event::url_path(&(), Some(&namespace))).create(&PostParams::default(), body);
+    client.request_text(request.map_err(kube::Error::BuildRequest)?).await?;
     if known.len() >= KNOWN_LEN_MAX {
         known.clear();
     }

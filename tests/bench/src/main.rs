@@ -15,6 +15,7 @@ mod baseline;
 mod connection;
 mod dashboard;
 mod fanout;
+mod instructions;
 mod load;
 mod node;
 mod peer;
@@ -94,6 +95,11 @@ struct Args {
 enum Verb {
     /// Measure only the scheduler.
     Scheduler(scheduler::Args),
+    /// Count only the instructions of requests, with valgrind.
+    Instructions {
+        /// The directory for the profiles.
+        profiles: PathBuf,
+    },
     /// Measure only a node.
     Node(node::Args),
     /// Measure only a server with many nodes.
@@ -107,6 +113,7 @@ fn main() -> Result<()> {
     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(async {
         match &args.verb {
             Some(Verb::Scheduler(own)) => return scheduler::run(&args.skep, own).await,
+            Some(Verb::Instructions { profiles }) => return instructions::run(&args.skep, profiles).await,
             Some(Verb::Node(own)) => return node::run(&args.skep, own).await,
             Some(Verb::Scale(own)) => return scale::run(&args.skep, own).await,
             Some(Verb::Balancing(own)) => return tokio::task::block_in_place(|| balancing::run(&args.skep, own)),

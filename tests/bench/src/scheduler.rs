@@ -13,6 +13,7 @@ use anyhow::{Context, Result};
 use clap::ValueEnum;
 use skep_benchmark::{Row, Turns, Unit};
 
+pub(crate) use kubelets::running;
 use workload::{Scenario, Size, Workload};
 
 const SUBJECTS: [&str; 2] = ["skep", "kube-scheduler"];

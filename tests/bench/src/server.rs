@@ -19,7 +19,7 @@ static STARTED: AtomicUsize = AtomicUsize::new(0);
 
 /// The advertised address.
 pub(crate) const ADVERTISE: &str = "192.0.2.1";
-const WITHIN: Duration = Duration::from_secs(60);
+const WITHIN: Duration = Duration::from_secs(300);
 const KUBECONFIG: &str = "admin.kubeconfig";
 /// Clock ticks per second in the kernel's statistics (`USER_HZ`).
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -40,13 +40,17 @@ impl Server {
 
     /// The same with more arguments.
     pub(crate) async fn start_with(skep: &Path, args: &[&str]) -> Result<Self> {
+        Self::start_as(Command::new(skep), args).await
+    }
+
+    /// The same with a command that runs `skep`, such as a profiler.
+    pub(crate) async fn start_as(mut command: Command, args: &[&str]) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let log = dir.path().join("log");
         // Nodes would be in this namespace. The clients here use loopback.
         let netns =
             Netns::create(&format!("skep-bench-{}-{}", std::process::id(), STARTED.fetch_add(1, Ordering::Relaxed)))?;
         netns.ip(&["address", "add", ADVERTISE, "dev", "lo"])?;
-        let mut command = Command::new(skep);
         command.args(["server", "--name", "bench", "--listen", "127.0.0.1:0", "--log", "warn"]);
         command.args(["--advertise", &format!("{ADVERTISE}:6443")]).arg("--netns").arg(netns.path());
         command.arg("--state-dir").arg(dir.path()).args(args);

@@ -39,6 +39,13 @@ pub(crate) fn run(profile: Profile, peer: Option<(&Path, &Path)>, results: &mut 
     Ok(())
 }
 
+/// Runs the server under callgrind, and keeps the profiles beside the binary.
+pub(crate) fn count_instructions(profile: Profile, results: &mut Results) -> Result<()> {
+    let profiles = build::skep(profile).with_file_name("callgrind").display().to_string();
+    say(&format!("counting instructions; the profiles go to {profiles}"));
+    measure(profile, &["instructions", &profiles], "api", results)
+}
+
 /// Sets the targets relative to kube-apiserver, and their plots.
 fn beside_peer(results: &mut Results) {
     results.baseline = Some(PEER.to_owned());

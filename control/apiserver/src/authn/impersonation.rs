@@ -44,6 +44,9 @@ impl Impersonation {
     /// # Errors
     /// The request has groups, a UID or extra fields without a user.
     pub(crate) fn of(headers: &HeaderMap) -> Result<Option<Self>, WithoutUser> {
+        if !headers.keys().any(|name| name.as_str().starts_with("impersonate-")) {
+            return Ok(None);
+        }
         let text = |value: &http::HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
         let user = headers.get(USER).map(text).unwrap_or_default();
         let groups: Vec<String> = headers.get_all(GROUP).iter().map(text).collect();

@@ -340,10 +340,6 @@ fn check_bound_object(
     // Only the fields that are checked. Every request from a pod decodes its pod, and pods are
     // large.
     #[derive(Deserialize)]
-    struct Object {
-        metadata: Metadata,
-    }
-    #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
     struct Metadata {
         #[serde(default)]
@@ -352,8 +348,7 @@ fn check_bound_object(
     }
     let key = if namespace.is_empty() { named.name.clone() } else { format!("{namespace}/{}", named.name) };
     let found = served.and_then(|served| cache.get(served, &key)).ok_or_else(invalidated)?;
-    let object: Object = skep_codec::from_slice(found.bytes()).map_err(|error| error.to_string())?;
-    let meta = object.metadata;
+    let meta: Metadata = skep_json::leading_metadata(found.bytes()).ok_or_else(invalidated)?;
     let gone = meta.deletion_timestamp.is_some_and(|at| now.duration_since(at) > LEEWAY);
     let same = meta.uid == named.uid;
     if same && !gone { Ok(()) } else { Err(invalidated()) }

@@ -191,9 +191,8 @@ async fn bind_pod(
 ) -> Result<Response<Body>, ApiError> {
     let options = call.write_options("binding", call.query.dry_run()?);
     let validation = call.query.field_validation()?;
-    let parsed = input::parse(&call.headers, &input::read(call.body).await?)?;
     let served = context.bindings.ok_or_else(ApiError::no_such_path)?;
-    let (object, warnings) = input::decode(served, parsed, validation)?;
+    let (object, warnings) = input::object(served, &call.headers, call.body, validation).await?;
     options.request.warnings.extend(warnings);
     let binding = typed_ref::<Binding>(&*object).ok_or_else(ApiError::no_such_path)?;
     if binding.metadata.name.as_deref().unwrap_or_default() != target.name {

@@ -1,6 +1,6 @@
 //! The metrics of upstream's scheduler.
 
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 use skep_telemetry::{Buckets, Component, Counter, Family, Gauge, Histogram, Histograms, Labels};
 use tokio::time::Instant;
@@ -61,10 +61,11 @@ pub(super) fn count_preemption() {
     PREEMPTIONS.get_or_create(&Labels::new()).inc();
 }
 
-/// Sets the lengths of the queues, by their names.
+/// Sets the lengths of the queues, whose names are always in the same order.
 pub(super) fn set_pending(lengths: [(&'static str, usize); 4]) {
-    for (queue, length) in lengths {
-        let labels = vec![("queue", queue.to_owned())];
-        PENDING.get_or_create(&labels).set(i64::try_from(length).unwrap_or(i64::MAX));
+    static GAUGES: OnceLock<[Gauge; 4]> = OnceLock::new();
+    let find = || lengths.map(|(queue, _)| PENDING.get_or_create(&vec![("queue", queue.to_owned())]).clone());
+    for (gauge, (_, length)) in GAUGES.get_or_init(find).iter().zip(lengths) {
+        gauge.set(i64::try_from(length).unwrap_or(i64::MAX));
     }
 }

@@ -167,7 +167,8 @@ impl Seen {
     }
 }
 
-fn running(number: usize) -> Bytes {
+/// The status patch of a pod that has started.
+pub(crate) fn running(number: usize) -> Bytes {
     let now = format!("{:.0}", jiff::Timestamp::now());
     let ip = std::net::Ipv4Addr::from(0x0a80_0000 + number as u32).to_string();
     let conditions = ["Initialized", "ContainersReady", "Ready"];

@@ -153,11 +153,12 @@ impl Watcher {
                     yield Ok(line);
                 }
             }
-            let mut next_bookmark = Instant::now().plus(BOOKMARK_EVERY);
+            let next_bookmark = move || end.min(Instant::now().plus(BOOKMARK_EVERY));
+            let mut due = Box::pin(tokio::time::sleep_until(next_bookmark()));
             loop {
                 let woken = tokio::select! {
                     event = subscription.events.recv() => Some(event),
-                    () = tokio::time::sleep_until(end.min(next_bookmark)) => None,
+                    () = &mut due => None,
                     () = stop.cancelled() => break,
                 };
                 match woken {
@@ -193,7 +194,7 @@ impl Watcher {
                 if Instant::now() >= end {
                     break;
                 }
-                next_bookmark = Instant::now().plus(BOOKMARK_EVERY);
+                due.as_mut().reset(next_bookmark());
             }
         }
     }
