@@ -21,7 +21,8 @@
 //! with it. Nothing stale is removed before all services are known ([`Datapath::sync_services`]).
 //! After a failed write, the tables are read from the kernel again.
 //!
-//! The crate has no tasks. Calls block for a few system calls, and threads may share a
+//! The crate has no tasks. One thread waits for grace periods, once a long list has been edited.
+//! Calls block for a few system calls, and threads may share a
 //! [`Datapath`].
 
 mod datapath;

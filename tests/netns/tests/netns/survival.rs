@@ -2,10 +2,11 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use skep_bpf::{Datapath, Error, Inspector, detach_all};
-use skep_netmodel::{Change, Protocol, ServiceSpec};
+use skep_netmodel::{Backend, BackendState, Change, Edit, Protocol, ServiceSpec};
 use skep_netns::{World, call_tcp, cluster_ip, service};
 
 const VIP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 10), 80);
@@ -44,6 +45,35 @@ fn swapping_frontends_under_load_fails_no_connection() {
         }
         done.store(true, Ordering::Relaxed);
         assert!(swaps > 100, "{swaps} swaps");
+    });
+}
+
+#[test]
+fn editing_a_long_list_under_load_writes_few_rows_and_fails_no_connection() {
+    let world = World::new(2);
+    // Nothing listens at the terminating backends, which edits move next to the active ones.
+    let closed =
+        |port| Backend { state: BackendState::Terminating, ..skep_netns::backend(world.pods[0].address, port) };
+    let [mut former, mut next] = [1, 2].map(|pods| {
+        let mut own = spec(&web(&world, 0..pods)).clone();
+        own.backends.extend((20_000..20_200).map(closed));
+        Arc::new(own)
+    });
+    world.datapath().apply_services(&[Change::Set(Arc::clone(&former))]).unwrap();
+    let (mut removed, mut added, mut rows_min) = (Vec::new(), vec![world.backends()[1]], usize::MAX);
+    std::thread::scope(|scope| {
+        let caller = scope.spawn(|| (0..1_000).for_each(|_| drop(call_tcp(&world.pods[0].netns, VIP).unwrap())));
+        for _ in 0..100_000 {
+            let (changes, edits) = ([Change::Set(Arc::clone(&next))], [Edit { former, next, removed, added }]);
+            rows_min = rows_min.min(world.datapath().edit_services(&changes, &edits).unwrap().rows);
+            assert_eq!(world.datapath().inspect().verify_services([spec(&changes[0])]).unwrap(), []);
+            if caller.is_finished() && rows_min < 10 {
+                return;
+            }
+            let [edit] = edits;
+            (former, next, removed, added) = (edit.next, edit.former, edit.added, edit.removed);
+        }
+        panic!("every edit wrote at least {rows_min} rows");
     });
 }
 
