@@ -65,7 +65,7 @@ def start_pod(name, image, args):
 
 def memory():
     """KiB of the maps, and the anonymous memory of each daemon."""
-    sizes = {"maps": sum(int(row["memoryBytes"]) for row in json.loads(run("skep net map list -o json"))) // 1024}
+    sizes = {"maps": sum(int(row["memory_bytes"]) for row in json.loads(run("skep net map list -o json"))) // 1024}
     for line in run("ps -eww -o pid=,args=").splitlines():
         if match := re.match(rf" *(\d+) \S*(?:skep\S*|exe) (\S+) .*/{CLUSTER}\b", line):
             sizes[match[2]] = int(re.search(r"RssAnon:\s+(\d+)", Path(f"/proc/{match[1]}/status").read_text())[1])

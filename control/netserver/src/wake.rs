@@ -16,7 +16,7 @@ use skep_fair::{FairPool, PoolLimits};
 use skep_netmodel::reference::{Cluster, Party, Target, allowed};
 use skep_netmodel::sleep::{self, Phase};
 use skep_netstream::v1::WakeRequest;
-use skep_telemetry::{Component, Counter, Family, Labels, labels};
+use skep_telemetry::{Component, Counter, Family, Labels};
 use tonic::Status;
 
 use crate::hub::{Hub, blocking, tenant_of};
@@ -63,7 +63,7 @@ impl Waker {
     pub(crate) async fn wake(&self, hub: &Hub, node: NodeId, request: &WakeRequest) -> Result<bool, Status> {
         let result = self.handle(hub, node, request).await;
         let label = result.as_ref().map_or("failed", |is_allowed| if *is_allowed { "allowed" } else { "denied" });
-        self.results.get_or_create(&labels([("result", label)])).inc();
+        self.results.get_or_create(&vec![("result", label.to_owned())]).inc();
         result
     }
 

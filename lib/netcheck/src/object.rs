@@ -32,6 +32,10 @@ pub(crate) struct Annotations {
     port_ranges: Option<String>,
     #[serde(rename = "service.skep.io/lb-algorithm")]
     algorithm: Option<String>,
+    #[serde(rename = "service.skep.io/backup")]
+    pub(crate) backup: Option<String>,
+    #[serde(rename = "service.skep.io/idle-seconds")]
+    pub(crate) idle: Option<String>,
 }
 
 #[derive(Default, Deserialize)]

@@ -1,5 +1,6 @@
 //! The checks of Services.
 
+mod backup;
 mod ports;
 mod readiness;
 mod sleep;
@@ -45,6 +46,7 @@ pub(crate) fn check_all<'a>(index: &mut Index<'a>) -> Exposed<'a> {
                 }
             };
             problems.extend(ports::invalid_ranges(service));
+            problems.extend(backup::check(index, service));
             problems.extend(load_balancer(index, service));
             problems.extend(conflict(index, service, &mut claims));
             problems
@@ -80,7 +82,9 @@ fn backends<'a>(
     problems.extend(family(service, &pods));
     if problems.iter().all(|problem| problem.severity == Note) {
         problems.extend(stale_endpoints(index, service, &pods));
-        problems.extend(policy::blocks_service(index, service, &pods).or_else(|| policy::blocks_range(index, service, &pods)));
+        problems.extend(
+            policy::blocks_service(index, service, &pods).or_else(|| policy::blocks_range(index, service, &pods)),
+        );
     }
     problems
 }

@@ -195,3 +195,6 @@ impl Member {
         self.backend.state == BackendState::Active
     }
 }
+
+#[cfg(test)]
+mod tests;

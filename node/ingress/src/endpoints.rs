@@ -12,7 +12,7 @@ use kube::runtime::watcher::Event;
 use skep_fair::Turn;
 use skep_informer::{Index, Informer};
 use skep_netmodel::sleep::Sleep;
-use skep_netmodel::{ObjectName, Quota};
+use skep_netmodel::{Backups, ObjectName, Quota};
 use skep_netstream::Backlog;
 use skep_proxy::{Input, Ports};
 
@@ -53,6 +53,7 @@ pub(crate) struct Endpoints {
     changed: Arc<Mutex<BTreeSet<String>>>,
     /// The slices that a running list has not had yet.
     unlisted: HashSet<(String, String)>,
+    backups: Backups,
     /// The Services that scale to zero, with their wake timeouts. The proxy connects to their
     /// cluster IPs, where connections wait and count like those of any client (ADR 354).
     frontends: HashMap<String, (Frontends, u32)>,
@@ -74,6 +75,7 @@ impl Endpoints {
             informer,
             changed,
             unlisted: HashSet::new(),
+            backups: Backups::default(),
             frontends: HashMap::new(),
         }
     }
@@ -99,6 +101,7 @@ impl Endpoints {
 
     /// The result is consistent only at the end of an update.
     pub(crate) fn observe_service(&mut self, event: &Event<Arc<Service>>) {
+        self.observe_backup(event);
         let mut changed = self.changed.lock().unwrap_or_else(PoisonError::into_inner);
         let (service, new) = match event {
             Event::Init => return changed.extend(std::mem::take(&mut self.frontends).into_keys()),
@@ -113,6 +116,17 @@ impl Endpoints {
         self.frontends.extend(new.map(|new| (name, new)));
     }
 
+    fn observe_backup(&mut self, event: &Event<Arc<Service>>) {
+        let name = |service: &Service| ObjectName::new(service.namespace().unwrap_or_default(), service.name_any());
+        let changed: Vec<ObjectName> = match event {
+            Event::Init => std::mem::take(&mut self.backups).services().cloned().collect(),
+            Event::Apply(service) | Event::InitApply(service) => self.backups.set(&name(service), Some(service)),
+            Event::Delete(service) => self.backups.set(&name(service), None),
+            Event::InitDone => return,
+        };
+        self.changed.lock().unwrap_or_else(PoisonError::into_inner).extend(changed.iter().map(ToString::to_string));
+    }
+
     /// The change for a Service that scales to zero, with the ports that routes use.
     pub(crate) fn frontends(&self, service: &str, backends: &Backends) -> Option<Input> {
         let ((all, wait_s), used) = (self.frontends.get(service)?, backends.users.get(service)?);
@@ -122,12 +136,24 @@ impl Endpoints {
 
     /// The Services whose slices have changed since the last call.
     pub(crate) fn take_changed(&self) -> BTreeSet<String> {
-        std::mem::take(&mut self.changed.lock().unwrap_or_else(PoisonError::into_inner))
+        let mut changed = std::mem::take(&mut *self.changed.lock().unwrap_or_else(PoisonError::into_inner));
+        let users = Vec::from_iter(changed.iter().flat_map(|backup| self.backups.users(&object_name(backup))));
+        changed.extend(users.into_iter().map(ToString::to_string));
+        changed
     }
 
+    /// Includes the slices of the backup while the Service has no ready endpoint.
     /// Sorted, so that all proxies leave out the same endpoints.
     pub(crate) fn slices(&self, service: &str) -> Vec<Arc<EndpointSlice>> {
         let mut slices = self.slices.get(service);
+        let has_ready = |slice: &Arc<EndpointSlice>| {
+            slice.endpoints.iter().flatten().any(|it| it.conditions.as_ref().and_then(|all| all.ready) != Some(false))
+        };
+        if let Some(backup) = self.backups.of(&object_name(service))
+            && !slices.iter().any(has_ready)
+        {
+            slices.extend(self.slices.get(&backup.to_string()));
+        }
         slices.sort_unstable_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
         slices
     }
@@ -263,6 +289,22 @@ mod tests {
         assert_eq!(found(&slices[..], "http"), "[10.0.0.1:80]");
         assert_eq!(found(&slices[1..], "http"), "[10.0.0.2:80]");
         assert_eq!([found(&slices[2..], "http"), found(&slices[..], "")], ["[]", "[]"]);
+    }
+
+    #[test]
+    fn a_backup_serves_while_no_endpoint_is_ready() {
+        let metadata = json!({"namespace": "a", "name": "web", "annotations": {"service.skep.io/backup": "spare"}});
+        let mut endpoints = Endpoints::new();
+        endpoints.observe_service(&Event::Apply(from_value(json!({"metadata": metadata})).unwrap()));
+        endpoints.take_changed();
+        for name in ["spare", "web"] {
+            let metadata = json!({"namespace": "a", "name": name, "labels": {"kubernetes.io/service-name": name}});
+            let slice =
+                json!({"metadata": metadata, "addressType": "IPv4", "endpoints": [{"addresses": ["10.0.0.1"]}]});
+            endpoints.observe(Event::Apply(from_value(slice).unwrap()));
+            assert!(endpoints.take_changed().contains("a/web"));
+            assert_eq!(Vec::from_iter(endpoints.slices("a/web").iter().map(|it| it.name_any())), [name]);
+        }
     }
 
     /// Uses the first `used` of 100 ports.

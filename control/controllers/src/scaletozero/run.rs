@@ -170,7 +170,7 @@ impl Controller {
     }
 
     fn count(&self, reason: &'static str) -> &'static str {
-        self.events.get_or_create(&labels([("reason", reason)])).inc();
+        self.events.get_or_create(&vec![("reason", reason.to_owned())]).inc();
         reason
     }
 }

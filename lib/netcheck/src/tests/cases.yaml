@@ -46,6 +46,7 @@ healthy:
   media:
     Service: &media {metadata: {annotations: {service.skep.io/port-ranges: 80=9000-9999}}}
     NetworkPolicy: {spec: {ingress: [{ports: [{port: 8080}, {port: 9000, endPort: 9999}]}]}}
+  backed: {Service: {metadata: &backed {annotations: {service.skep.io/backup: public}}}}
   nightly: {Pod: null, CronJob: {}, NetworkPolicy: {}}
   recreating: {Pod: {metadata: {deletionTimestamp: &recent "2026-01-01T11:59:55Z"}}, Deployment: {}}
   starting: {Pod: {status: {conditions: [], containerStatuses: [{name: main, state: {running: {startedAt: *recent}}}]}}}
@@ -70,6 +71,7 @@ healthy:
   firewall: {NodeNetworkPolicy: {spec: {ingress: [{action: Accept, from: [{nodes: {}}]}, {action: Deny, from: [{networks: [0.0.0.0/0]}]}]}}}
 
 mistakes:
+  wrong-target: {Service: *asleep, StatefulSet: {}, expect: {Error Service ScaleTargetMismatch: deployments.apps/wrong-target}}
   typo:
     Service: {spec: {selector: {app: tpyo}}}
     EndpointSlice: null
@@ -100,6 +102,12 @@ mistakes:
   target: {Service: {spec: {ports: [{port: 80}]}}, expect: {Warning Service TargetPortNotDeclared: set targetPort to 8080}}
   udp: {Service: {spec: {ports: [{port: 8080, protocol: UDP}]}}, expect: {Warning Service ProtocolMismatch: set protocol to TCP}}
   family: {Service: {spec: {ipFamilies: [IPv6]}}, expect: {Error Service IPFamilyMismatch: IPv6}}
+  backup-name:
+    Service: {metadata: {annotations: {service.skep.io/backup: absent}}}
+    expect: {Warning Service BackupUnusable: create it}
+  backup-port:
+    Service: {metadata: *backed, spec: {ports: [{name: web, port: 80, targetPort: 8080}]}}
+    expect: {Warning Service BackupUnusable: has no port}
   stale: {EndpointSlice: null, expect: {Error Service NoEndpoints: pod stale is ready}}
   empty: {Service: {spec: {selector: null}}, EndpointSlice: null, expect: {Error Service NoEndpoints: no selector}}
   slice: {Service: {spec: {selector: null}}, EndpointSlice: {ports: [{name: sql}]}, expect: {Error Service EndpointPortMismatch: sql}}

@@ -86,7 +86,7 @@ impl Surroundings<'_> {
             return;
         }
         let is_allowed = |(_, place): &&(Backend, Locality)| policy == Policy::Cluster || place.is_local();
-        // A datagram flow keeps any listed backend, so it would never leave a backup that stands by.
+        // A UDP flow keeps any listed backend, so it would never leave a backup that stands by.
         let can_fail_over = |one| !is_ready(one) || (spec.protocol != Protocol::Udp && is_allowed(&one));
         let mut backup = if all.iter().all(can_fail_over) { backends_of(port, self.backup) } else { Vec::new() };
         let ends: BTreeSet<_> = all.iter().map(|(backend, _)| backend.end()).collect();

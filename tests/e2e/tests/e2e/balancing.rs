@@ -1,5 +1,7 @@
 //! Annotations choose how connections are balanced, and nodes avoid the backends that fail.
 
+mod tiers;
+
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 use skep_e2e::{TestFleet, WITHIN};
@@ -15,13 +17,14 @@ struct Stage {
     /// The clients' node. The server is on another.
     node: String,
     target: String,
+    service: &'static str,
 }
 
 impl Stage {
     fn new(test: TestFleet) -> Result<Self> {
         test.fleet.kubectl(&["create", "service", "clusterip", "echo", "--tcp=80:8080"])?;
         let target = test.fleet.kubectl(&["get", "service", "echo", "-o", "jsonpath={.spec.clusterIP}:80"])?;
-        Ok(Self { node: test.fleet.nodes().remove(1), test, target })
+        Ok(Self { node: test.fleet.nodes().remove(1), test, target, service: "default/echo" })
     }
 
     fn run(&self, name: &str, app: &str, node: &str, args: &[&str]) -> Result<()> {
@@ -48,7 +51,7 @@ impl Stage {
     fn wait_for_backends(&self, expected: &[&str]) -> Result<()> {
         let mut found: Vec<String> = Vec::new();
         let waited = wait_until("the backends", WITHIN, || {
-            let rows = self.test.fleet.net(&self.node, &["backend", "get", "default/echo", "-o", "json"]);
+            let rows = self.test.fleet.net(&self.node, &["backend", "get", self.service, "-o", "json"]);
             let rows: Vec<Value> = serde_json::from_str(&rows.unwrap_or_default()).unwrap_or_default();
             let text = |row: &Value| format!("{}/{}={}", row["state"], row["reason"], row["weight"]);
             found = rows.iter().map(|row| text(row).replace('"', "").replace("/=", "=")).collect();
