@@ -62,13 +62,10 @@ impl Preflight {
         if config.flags & CONFIG_FOREIGN == 0 {
             return Ok(None);
         }
-        let read = |path| std::fs::read_to_string(path).unwrap_or_default();
         let kernel = read("/proc/sys/kernel/osrelease").trim().to_owned();
         let kube_proxy = ask("/configz").and_then(|it| KubeProxy::decode(&it, &ask("/metrics").unwrap_or_default()));
         let mut report = Self { kernel, frontends: frontends.len(), kube_proxy, ..Self::default() };
-        let has_legacy_nat =
-            ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"].map(read).concat().contains("nat");
-        report.judge_kube_proxy(has_kube_proxy_rules(true)? || has_kube_proxy_rules(false)?, has_legacy_nat);
+        report.judge_kube_proxy(has_kube_proxy_rules(true)? || has_kube_proxy_rules(false)?, Self::has_legacy_nat());
 
         if let Some(message) = Self::stray_node_port(datapath)? {
             report.errors.push(finding("NodePortRange", &message));
@@ -83,6 +80,11 @@ impl Preflight {
             report.warnings.push(finding("OtherProgram", &message));
         }
         Ok(Some(report))
+    }
+
+    /// Whether the table `nat` of iptables-legacy exists.
+    pub fn has_legacy_nat() -> bool {
+        ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"].map(read).concat().contains("nat")
     }
 
     /// Describes a node port that is outside the datapath's range. Blocks.
@@ -158,6 +160,10 @@ impl KubeProxy {
             restricts_node_ports: is_limited || (mode == "iptables" && setting("localhostnodeports") == false),
         })
     }
+}
+
+fn read(path: &str) -> String {
+    std::fs::read_to_string(path).unwrap_or_default()
 }
 
 fn finding(reason: &str, message: &str) -> (String, String) {

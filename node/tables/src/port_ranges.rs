@@ -68,13 +68,13 @@ pub(crate) fn verify(specs: &[&ServiceSpec], dump: &Dump) -> Vec<Difference> {
     let mut texts = BTreeMap::<PortPrefix, (String, String)>::new();
     for spec in specs {
         for (key, target) in encode(spec, 0) {
-            texts.entry(key).or_default().0 = format!("as port {} of {}", target.port, spec.name);
+            texts.entry(key).or_default().0 = format!("{} to port {}", spec.name, target.port);
         }
     }
     let names: HashMap<u32, &str> = dump.names.iter().map(|(id, name)| (*id, name.as_str())).collect();
     for (key, target) in &dump.port_ranges {
         let name = names.get(&target.service).unwrap_or(&"?");
-        texts.entry(*key).or_default().1 = format!("as port {} of {name}", target.port);
+        texts.entry(*key).or_default().1 = format!("{name} to port {}", target.port);
     }
     let differing = texts.into_iter().filter(|(_, (desired, held))| desired != held);
     differing

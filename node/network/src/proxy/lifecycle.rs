@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use kube::Client;
 use skep_bpf::{Datapath, Phase};
 use skep_informer::EventType;
+use skep_observe::Preflight;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -129,9 +130,12 @@ impl Lifecycle {
         match (phase, is_wanted) {
             (_, true) => {
                 let may_refuse = phase == Phase::Observing && !is_alone;
-                if may_refuse && !has_port && ask_kube_proxy(self.handover.healthz).await.is_some() {
+                if may_refuse {
+                    // The rules of a kube-proxy that is restarting stay in effect.
+                    let expects_rules = Preflight::has_legacy_nat()
+                        || !has_port && ask_kube_proxy(self.handover.healthz).await.is_some();
                     let interfaces = std::fs::read_to_string("/proc/net/dev").unwrap_or_default();
-                    check_visible(takeover.has_kube_proxy_rules().await?, &interfaces)?;
+                    check_visible(expects_rules && !takeover.has_kube_proxy_rules().await?, &interfaces)?;
                 }
                 if phase != Phase::Serving
                     && let Err(error) = takeover.check_room().await
@@ -207,16 +211,16 @@ pub async fn stand_by(
     probed.unwrap_or(Ok(()))
 }
 
-/// Fails if the rules of a running kube-proxy could neither be disabled nor seen to return.
-fn check_visible(has_rules: bool, interfaces: &str) -> Result<()> {
+/// Fails if kube-proxy's rules could neither be disabled nor seen to return.
+fn check_visible(lacks_rules: bool, interfaces: &str) -> Result<()> {
     // IPVS also has some rules in iptables.
     ensure!(
         !interfaces.contains("kube-ipvs0:"),
         "Skep cannot disable the rules of IPVS: switch kube-proxy to mode nftables, and delete the interface kube-ipvs0"
     );
     ensure!(
-        has_rules,
-        "kube-proxy runs, but nftables lacks its rules for an address family of the node: if it uses iptables-legacy, switch it to mode nftables"
+        !lacks_rules,
+        "nftables lacks kube-proxy's rules for an address family of the node: if it uses iptables-legacy, switch it to mode nftables; without kube-proxy, set takeover=always"
     );
     Ok(())
 }
@@ -249,11 +253,10 @@ fn says_synced(response: &str) -> bool {
 mod tests {
     #[test]
     fn hidden_rules_prevent_a_takeover() {
-        let nodes = [(true, "eth0: 0"), (false, "eth0: 0"), (true, "eth0: 0\nkube-ipvs0: 0")];
-        assert_eq!(
-            nodes.map(|(has_rules, links)| super::check_visible(has_rules, links).is_ok()),
-            [true, false, false]
-        );
+        let refusal = |lacks_rules, interfaces| super::check_visible(lacks_rules, interfaces).unwrap_err().to_string();
+        super::check_visible(false, "eth0: 0").unwrap();
+        assert!(refusal(true, "eth0: 0").contains("iptables-legacy"));
+        assert!(refusal(false, "eth0: 0\nkube-ipvs0: 0").contains("IPVS"));
     }
 
     #[test]
