@@ -240,7 +240,7 @@ impl Set {
             };
             match child {
                 Some(id) if matches!(shapes.shape(id), Shape::Leaf) => {
-                    (node.member, node.children) = (true, Self::new())
+                    (node.member, node.children) = (true, Self::new());
                 }
                 Some(id) => node.children.reconcile(shapes, id),
                 None => {}

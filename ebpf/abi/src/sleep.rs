@@ -18,7 +18,7 @@ pub const SOCK_SLEEPS: u32 = 1 << 1;
 /// Service, and is lost.
 #[doc(alias = "limit")]
 pub const WAITING_FRAME_LEN_MAX: usize = 1_536;
-/// Packets for sleeping Services that the daemon gets from one pod in about a quarter of a second.
+/// Packets for sleeping Services that a node takes from a namespace in about a quarter of a second.
 /// The host and each external interface have 16 times as many, split by Service. Each further 256
 /// bytes count as a packet. The rest is dropped as `wait_full`, and TCP retransmits it.
 #[doc(alias = "limit")]

@@ -11,10 +11,12 @@ pub(super) struct Keys<'a> {
 
 impl<'a> Keys<'a> {
     pub(super) fn of(json: &'a [u8]) -> Self {
-        let mut endings = [0; 64];
+        let mut endings = [0_u64; 64];
         for colon in memchr_iter(b':', json) {
-            if let Some((word, bit)) = position(&json[..colon.saturating_sub(1)]) {
-                endings[word] |= bit;
+            if let Some((word, bit)) = json.get(..colon.saturating_sub(1)).and_then(position)
+                && let Some(word) = endings.get_mut(word)
+            {
+                *word |= bit;
             }
         }
         Self { json, endings }
@@ -34,7 +36,7 @@ impl<'a> Keys<'a> {
         patterns.split('|').filter_map(move |pattern| match pattern.strip_suffix('*') {
             Some(prefix) => Some(["\"", prefix].concat()),
             None => position(pattern.as_bytes())
-                .is_none_or(|(word, bit)| self.endings[word] & bit != 0)
+                .is_none_or(|(word, bit)| self.endings.get(word).is_none_or(|word| *word & bit != 0))
                 .then(|| ["\"", pattern, "\":"].concat()),
         })
     }
@@ -50,11 +52,11 @@ fn position(key: &[u8]) -> Option<(usize, u64)> {
 fn values_after<'a>(mut rest: &'a [u8], key: &'a str) -> impl Iterator<Item = &'a [u8]> {
     let finder = memmem::Finder::new(key);
     std::iter::from_fn(move || {
-        let text = &rest[finder.find(rest)? + key.len()..];
+        let text = rest.get(finder.find(rest)? + key.len()..)?;
         let mut values = serde_json::Deserializer::from_slice(text).into_iter::<IgnoredAny>();
         let len = if matches!(values.next(), Some(Ok(_))) { values.byte_offset() } else { text.len() };
-        rest = &text[len..];
-        Some(&text[..len])
+        rest = text.get(len..)?;
+        text.get(..len)
     })
 }
 

@@ -58,7 +58,7 @@ fn copy_waiting(skb: Skb, cx: &Context) -> Step {
 /// Keeps one sender from filling `WAITING`.
 #[global]
 fn is_within_rate(cx: &Context, ifindex: u32, len: u32) -> bool {
-    let sender = ifindex << 4 | if cx.is_from_pod() { 0 } else { cx.picked.frontend.service & 15 };
+    let sender = if cx.is_from_pod() { cx.src.namespace } else { ifindex << 4 | cx.picked.frontend.service & 15 };
     let hash = (sender ^ seed()).wrapping_mul(0x9e37_79b9) >> (32 - RATE_BITS);
     // SAFETY: the pointer is valid for the row. If two CPUs write it, one packet is not counted.
     let Some([tick, sent]) = WAITING_RATES.get_ptr_mut(hash).map(|row| unsafe { &mut *row }) else { return false };
