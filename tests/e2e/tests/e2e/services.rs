@@ -107,6 +107,34 @@ fn services_do_what_conformance_asks() -> Result<()> {
     the_api_server_is_a_service(&test)
 }
 
+#[test]
+fn nodes_replace_single_endpoints_of_a_large_service() -> Result<()> {
+    let test = TestFleet::in_turn()?;
+    test.apply(&service("large", "{ports: [{port: 80}]}"))?;
+    for first in (1..=5).rev() {
+        let address = |offset: u8| format!("198.18.0.{}", first + offset);
+        let endpoints = Vec::from_iter((0..200).map(|offset| json!({"addresses": [address(offset)]})));
+        let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
+            "metadata": {"name": "large", "labels": {"kubernetes.io/service-name": "large"}},
+            "ports": [{"port": 80}], "endpoints": endpoints});
+        test.apply(&slice.to_string())?;
+        for node in NODES {
+            let mut found = [None; 3];
+            wait_until("the new endpoint", WITHIN, || {
+                let shown = test.fleet.net(node, &["service", "get", "default/large"]).unwrap_or_default();
+                found = [0, 100, 200].map(|offset| shown.find(&format!("{}:80", address(offset))));
+                Ok(found[0].is_some())
+            })?;
+            let [new, kept, removed] = found;
+            ensure!(kept.is_some() && removed.is_none(), "{node}: {found:?}");
+            // An edit appends the backend. A list that is written whole is sorted.
+            ensure!(first > 1 || new > kept, "{node} wrote the whole list");
+        }
+    }
+    NODES.iter().try_for_each(|node| test.fleet.net(node, &["verify"]).map(drop))?;
+    test.fleet.kubectl(&["delete", "service/large", "endpointslice/large"]).map(drop)
+}
+
 fn pods_reach_pods_and_nodes_reach_pods(test: &TestFleet) -> Result<()> {
     let pods = [pod("net-one", NODES[0], "net", ""), pod("net-two", NODES[1], "net", "")];
     test.apply(&pods.concat())?;
