@@ -37,6 +37,7 @@ spec:
         - name: web
           image: skep-echo:v1
           args: [serve]
+          env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
           readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 2}
 ---
 apiVersion: apps/v1
@@ -51,4 +52,5 @@ spec:
         - name: web
           image: skep-echo:v1
           args: [serve]
+          env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
           readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 2}

@@ -113,7 +113,8 @@ impl Tiers {
                 None => backend.state = BackendState::Standby,
             }
         }
-        if self.prefer.is_some() {
+        // A failed backend that stays in use could otherwise get all connections.
+        if self.prefer.is_some() && ejected.len() == failed.len() {
             self.weigh(members.iter_mut().filter(|it| it.is_active()).collect());
         }
         let mut backends: Vec<Backend> = members.iter().map(|member| member.backend).collect();

@@ -80,6 +80,7 @@ fn only_the_excess_spills_and_an_ejection_lowers_the_capacity() {
     assert_eq!(active(&model(0), &[0]), [1, 2, 3, 4, 5, 6, 7], "the third zone has no capacity to spare");
     assert_eq!(percents(&model(0), &[0, 1, 2, 3]), "zone 0, cluster 100");
     assert_eq!(active(&model(7), &[]).len(), 11, "a node that is not ready prefers nothing");
+    assert_eq!(percents(&model(0), &[4, 5, 6, 7, 8, 0]), "zone 67, cluster 33", "too many have failed");
     let uneven = near("node", 0, &[0, 0, 1, 1], &[0, 1, 1, 1, 1, 2, 2, 2, 3, 3, 3, 3]);
     assert_eq!(percents(&uneven, &[]), "node 33, zone 33, cluster 33");
 }

@@ -23,6 +23,7 @@ struct Entry {
     /// `namespace/name:port`.
     name: String,
     active: u32,
+    standby: u32,
     ejected: u32,
     terminating: u32,
     backends: Vec<Backend>,
@@ -36,6 +37,7 @@ struct Backend {
     state: String,
     /// Why it is ejected.
     reason: String,
+    tier: String,
     weight: u32,
     /// Its open TCP connections.
     open: Option<u32>,
