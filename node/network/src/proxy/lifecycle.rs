@@ -164,6 +164,9 @@ impl Lifecycle {
                     return Ok(());
                 }
                 takeover.detach().await?;
+                if self.handover.serve == Serve::Never {
+                    takeover.stop_watching();
+                }
                 if open > 0 {
                     let message =
                         format!("Skep stopped translating {open} connections that were still open after {limit:?}");

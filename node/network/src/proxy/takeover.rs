@@ -16,6 +16,7 @@ use skep_bpf::{Datapath, Error};
 use skep_netmodel::ServiceTranslation;
 use skep_supervisor::Tasks;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::stale::PodNamespaces;
 
@@ -31,6 +32,7 @@ pub(crate) struct Takeover {
     datapath: Arc<Mutex<Arc<Datapath>>>,
     pods: PodNamespaces,
     per_packet: watch::Sender<PerPacket>,
+    stop_watch: CancellationToken,
 }
 
 impl Takeover {
@@ -42,13 +44,19 @@ impl Takeover {
         tasks: &mut Tasks,
     ) -> Arc<Self> {
         let datapath = Arc::new(Mutex::new(Arc::clone(datapath)));
-        let takeover = Arc::new(Self { datapath, pods, per_packet: watch::Sender::default() });
+        let takeover = Arc::new(Self {
+            datapath,
+            pods,
+            per_packet: watch::Sender::default(),
+            stop_watch: CancellationToken::new(),
+        });
         let config = Config::default().fields(&format!("spec.nodeName={node}"));
         let (this, client) = (Arc::clone(&takeover), client.clone());
         tasks.spawn("takeover", move |stop| {
             let (this, client, config) = (Arc::clone(&this), client.clone(), config.clone());
             stop.run_until_cancelled_owned(async move {
-                tokio::join!(this.watch_pods(&client, config), this.apply_pods(), this.prune());
+                let watching = this.stop_watch.run_until_cancelled(this.watch_pods(&client, config));
+                tokio::join!(watching, this.apply_pods(), this.prune());
             })
         });
         takeover
@@ -85,6 +93,11 @@ impl Takeover {
     /// Stops changing traffic.
     pub(crate) async fn detach(&self) -> Result<()> {
         self.call(Datapath::detach).await
+    }
+
+    /// Ends the watch of Pods, which the role of the mode observe may forbid.
+    pub(crate) fn stop_watching(&self) {
+        self.stop_watch.cancel();
     }
 
     /// Keeps the rules of a stopped kube-proxy from acting on new connections.
