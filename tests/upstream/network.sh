@@ -19,6 +19,7 @@ answers() {
     *) on "$2" curl -sm3 "$3/name" ;;
     esac | grep -q "^$1"
 }
+is_encrypted() { [ "$(skep net node encryption --cluster | grep -cw encrypted)" = 2 ]; }
 is_unfit() { kubectl get events --field-selector reason=Unfit | grep "$1"; }
 
 traces() {
@@ -113,6 +114,8 @@ kubectl -n kube-system rollout status daemonset/skep-network
 all_paths_work
 if on 1 sh -c 'ip link add probe type wireguard 2>/dev/null && ip link delete probe'; then
     docs "Run the pod network" 2
+    eventually is_encrypted
+    docs "Run the pod network" 3
     all_paths_work
 else
     echo "== Encryption is NOT TESTED: this kernel has no WireGuard"

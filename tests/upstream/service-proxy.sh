@@ -73,6 +73,7 @@ hand_back() {
     reaches "$1" Draining
     tell close
     wait $command
+    [ -z "$(kubectl get events --field-selector reason=DrainTimeout -o name)" ]
 }
 
 docs "Skep's network"
@@ -91,8 +92,15 @@ kubectl label node "$NODE" network.skep.io/service-proxy=skep
 serves_changes
 eventually is_served_by 2 tables
 kubectl get events --field-selector reason=Unfit | grep 'not a valid external interface'
+
+echo "== So does a node with IPVS, even while no kube-proxy answers"
+on 2 ip link add kube-ipvs0 type bridge
+set_values 'extraArgs={--healthz-bind-address=127.0.0.1:10999}'
+eventually sh -c 'kubectl get events --field-selector reason=Unfit | grep kube-ipvs0'
 kubectl label node "$NODE" network.skep.io/service-proxy-
-set_values extraArgs=null
+# A drain waits for idle UDP flows to expire.
+set_values 'extraArgs={--conntrack-timeouts=udp-stream=30s}'
+on 2 ip link delete kube-ipvs0
 reaches "$NODE" Observing
 
 docs "Take over" 2
@@ -106,7 +114,7 @@ serves_changes
 docs Upgrade
 echo "== New pods take over, and an uninstall without kube-proxy is refused"
 fails helm upgrade skep "$CHART" -n kube-system --reset-then-reuse-values --set mode=network
-set_values maxUnavailable=1,drainTimeout=45s
+set_values maxUnavailable=1,drainTimeout=2m
 kubectl -n kube-system rollout status daemonset/skep-network
 kubectl -n kube-system patch daemonset kube-proxy --patch 'spec: {template: {spec: {nodeSelector: {absent: "true"}}}}'
 fails helm uninstall skep -n kube-system
@@ -120,6 +128,7 @@ serves_changes
 hand_back "$NODE" docs "Go back"
 eventually is_served_by 2 tables
 tell open
+kubectl cordon "$name"-{1,2}.example
 hand_back "$name-1.example" docs Uninstall
 kubectl -n kube-system wait pods -l app.kubernetes.io/name=skep-network --for=delete
 eventually is_served_by 1 tables

@@ -62,6 +62,12 @@ spec:
         - {key: CriticalAddonsOnly, operator: Exists}
         - {key: node.kubernetes.io/not-ready, operator: Exists}
         - {key: node.kubernetes.io/network-unavailable, operator: Exists}
+        - {key: node.kubernetes.io/unschedulable, operator: Exists}
+        {{- range .Values.tolerations }}
+        {{- if .key }}
+        - {{ toJson . }}
+        {{- end }}
+        {{- end }}
       containers:
         - name: uninstall
           image: {{ include "skep.image" . }}

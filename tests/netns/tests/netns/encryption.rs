@@ -64,7 +64,10 @@ fn the_tunnel_works_only_inside_wireguard() {
         }
 
         cluster.nodes.iter().for_each(|node| cluster.block_on(devices(node).set_key(0, true)).unwrap());
+        cluster.block_on(devices(first).ensure_rule(*via, 4_789, true)).unwrap();
         assert_eq!(sync(&cluster), [0, 0]);
+        let rules = String::from_utf8(first.netns.command("ip").unwrap().arg("rule").output().unwrap().stdout).unwrap();
+        assert_eq!(rules.matches("dport").count(), 1, "the rule of a former port is removed: {rules}");
         assert_eq!(first.network.mtu(), if over_ipv6 { 1_350 } else { 1_390 });
         let to = |address: IpAddr| service("web", Protocol::Tcp, &[node_port(30_080)], &[backend(address, POD_PORT)]);
         first.datapath().apply_services(&server.addresses.map(to)).unwrap();
