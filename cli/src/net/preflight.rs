@@ -13,6 +13,7 @@ use kube::api::ListParams;
 use kube::{Api, Client, Resource, ResourceExt as _};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use skep_informer::Lenient;
 use skep_netmodel::ServiceTranslation;
 use skep_noded::PROXY_CONDITION;
 use skep_observe::Preflight;
@@ -117,10 +118,10 @@ async fn visit<K>(client: &Client, mut each: impl FnMut(K)) -> Result<()>
 where
     K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug,
 {
-    let (api, mut params) = (Api::<K>::all(client.clone()), ListParams::default().limit(PAGE_LEN));
+    let (api, mut params) = (Api::<Lenient<K>>::all(client.clone()), ListParams::default().limit(PAGE_LEN));
     for _ in 0..LIST_PAGES_MAX {
         let page = answered(api.list(&params)).await.with_context(|| format!("list {}", K::plural(&())))?;
-        page.items.into_iter().for_each(&mut each);
+        page.items.into_iter().map(|it| it.0).for_each(&mut each);
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if params.continue_token.is_none() {
             return Ok(());

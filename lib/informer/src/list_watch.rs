@@ -72,10 +72,10 @@ impl Json {
 
     pub(crate) fn decode<K: DeserializeOwned>(&self) -> serde_json::Result<K> {
         if self.managed.is_empty() {
-            return skep_codec::from_slice(&self.object);
+            return crate::lenient::decode(&self.object);
         }
         let (before, after) = (&self.object[..self.managed.start], &self.object[self.managed.end..]);
-        skep_codec::from_slice(&[before, b"null", after].concat())
+        crate::lenient::decode(&[before, b"null", after].concat())
     }
 }
 
@@ -378,7 +378,7 @@ fn parse_own_line(line: &Bytes) -> Option<ParsedLine> {
 }
 
 /// An object and its resource version.
-fn read_object(json: &Bytes) -> serde_json::Result<(RawObject, String)> {
+pub(crate) fn read_object(json: &Bytes) -> serde_json::Result<(RawObject, String)> {
     let Object { metadata } = serde_json::from_slice(json)?;
     Ok(with_metadata(metadata, json.clone()))
 }

@@ -12,6 +12,8 @@ use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
+use crate::Lenient;
+
 /// Objects per page of a list. This limits memory, since an EndpointSlice holds up to a hundred
 /// endpoints.
 const PAGE: u32 = 100;
@@ -29,7 +31,7 @@ where
 {
     // Later pages are read from the store, which has no index for a selected field.
     let config = Config { page_size: config.field_selector.is_none().then_some(PAGE), ..config };
-    let events = watcher(Api::<K>::all(client.clone()), config).default_backoff();
+    let events = watcher(Api::<Lenient<K>>::all(client.clone()), config).default_backoff();
     let shared = events.filter_map(|event| {
         let event = event.inspect_err(|error| {
             tracing::warn!(kind = %K::kind(&()), error = error as &dyn std::error::Error, "watch failed; retrying");
@@ -39,12 +41,12 @@ where
     shared.boxed()
 }
 
-fn share<K>(event: Event<K>) -> Event<Arc<K>> {
+fn share<K>(event: Event<Lenient<K>>) -> Event<Arc<K>> {
     match event {
-        Event::Apply(object) => Event::Apply(Arc::new(object)),
-        Event::Delete(object) => Event::Delete(Arc::new(object)),
+        Event::Apply(object) => Event::Apply(Arc::new(object.0)),
+        Event::Delete(object) => Event::Delete(Arc::new(object.0)),
         Event::Init => Event::Init,
-        Event::InitApply(object) => Event::InitApply(Arc::new(object)),
+        Event::InitApply(object) => Event::InitApply(Arc::new(object.0)),
         Event::InitDone => Event::InitDone,
     }
 }
@@ -116,7 +118,8 @@ mod tests {
         let mut watch = SharedWatch::<u32>::default();
         let [first, gone, last] = [(); 3].map(|()| watch.subscribe());
         drop(gone);
-        let events = [Event::Init, Event::InitApply(1), Event::InitApply(2), Event::InitDone, Event::Apply(3)];
+        let [one, two, three] = [1, 2, 3].map(Lenient);
+        let events = [Event::Init, Event::InitApply(one), Event::InitApply(two), Event::InitDone, Event::Apply(three)];
         watch.run(futures::stream::iter(events.map(share)).boxed()).await;
         let text = async |events: Events<u32>| {
             let events = events.map(|event| match event {
