@@ -9,7 +9,7 @@ use skep_abi::Metric;
 use skep_bpf::reconnect_udp_sockets;
 use skep_netmodel::{Algorithm, Change, Frontend, FrontendAddress, PortRange, Protocol, Scope, ServiceSpec};
 use skep_netns::{
-    Cluster, OUTSIDE, POD_PORT, Server, Setup, ask, backend, call_at, cluster_ip, datagrams_at, service,
+    Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Server, Setup, ask, backend, call_at, cluster_ip, datagrams_at, service,
 };
 use skep_testkit::Netns;
 
@@ -31,6 +31,9 @@ fn stage() -> (Cluster, Vec<Server>) {
     let cluster = Cluster::new(&Setup { pods: 2, ..Setup::default() });
     for (address, via) in BALANCER.into_iter().zip(&cluster.nodes[0].spec.addresses) {
         cluster.outside.ip(&["route", "replace", address, "via", &via.to_string()]).unwrap();
+        // As with a default route, the node must refuse closed ports, or their packets would loop.
+        let router = if via.is_ipv4() { OUTSIDE } else { OUTSIDE_V6 };
+        cluster.nodes[0].netns.ip(&["route", "replace", address, "via", &router.to_string()]).unwrap();
     }
     let start = |(node, pod): (usize, usize)| {
         PORTS.map(|port| Server::start_dual(&cluster.pod(node, pod).netns, &format!("{node}:{port}"), port))
@@ -42,9 +45,11 @@ fn stage() -> (Cluster, Vec<Server>) {
 fn serve(cluster: &Cluster, pods: &[(usize, usize)], with: impl Fn(&mut ServiceSpec)) {
     let mut changes = Vec::new();
     for family in 0..2 {
-        let outside = Frontend { address: FrontendAddress::Balancer(balancer(family)), port: 80, scope: Scope::External };
+        let outside =
+            Frontend { address: FrontendAddress::Balancer(balancer(family)), port: 80, scope: Scope::External };
         let frontends = [cluster_ip(vip(family, 80).ip(), 80), outside];
-        let backends = Vec::from_iter(pods.iter().map(|it| backend(cluster.pod(it.0, it.1).addresses[family], POD_PORT)));
+        let backends =
+            Vec::from_iter(pods.iter().map(|it| backend(cluster.pod(it.0, it.1).addresses[family], POD_PORT)));
         for (name, protocol) in [("tcp", Protocol::Tcp), ("udp", Protocol::Udp)] {
             let Change::Set(mut spec) = service(name, protocol, &frontends, &backends) else { panic!("not set") };
             Arc::make_mut(&mut spec).options.port_range = Some(RANGE);
@@ -113,7 +118,8 @@ fn flows_keep_their_backend_and_affinity_spans_the_range() {
     let (cluster, _servers) = stage();
     serve(&cluster, &PODS, |_| {});
     on_each_path(&cluster, |client, ip| {
-        let (socket, mut answers) = (client.enter(|| std::net::UdpSocket::bind("[::]:0")).unwrap().unwrap(), BTreeSet::new());
+        let (socket, mut answers) =
+            (client.enter(|| std::net::UdpSocket::bind("[::]:0")).unwrap().unwrap(), BTreeSet::new());
         socket.set_read_timeout(Some(std::time::Duration::from_secs(10))).unwrap();
         for port in [10_000, 19_999].repeat(16) {
             let mut answer = [0; 128];
