@@ -230,7 +230,9 @@ impl Datapath {
         self.attach_points.attach(&self.pins, &state.programs)?;
         self.attach_points.attach_uplinks(&self.pins, &state)?;
         let pods: HashSet<u32> = self.inspect().endpoints()?.into_iter().map(|row| row.ifindex).collect();
-        pods.into_iter().try_for_each(|ifindex| attach::attach_pod(&self.pins, &state.programs, ifindex))
+        pods.into_iter().try_for_each(|ifindex| attach::attach_pod(&self.pins, &state.programs, ifindex))?;
+        drop(state);
+        self.repair_wait_device()
     }
 
     /// Replaces all cluster prefixes in the kernel with these. Returns the number of entries

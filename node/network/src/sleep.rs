@@ -79,6 +79,8 @@ pub(crate) async fn run(tables: Arc<ServiceTables>, server: Option<Client>, repl
 async fn serve(tables: &ServiceTables, server: Option<&Client>, replica: &Replica) -> Result<()> {
     // What came while no daemon ran stays in the buffer until the Services are known.
     if !tables.sleepers.is_used.load(Relaxed) {
+        // `skep clean` and older daemons leave the device without its program.
+        tables.datapath().repair_wait_device()?;
         tables.sleepers.written.notified().await;
     }
     let (mut packets, last_used) = (tables.datapath().waiting_packets()?, tables.datapath().inspect().last_used()?);

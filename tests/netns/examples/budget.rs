@@ -67,7 +67,7 @@ fn main() -> Result<ExitCode> {
     }
     let mut code = ExitCode::SUCCESS;
     println!("A datagram over the loopback takes {reference_ns:.0} ns here. Scaled to {REFERENCE_NS} ns:");
-    for (name, budget) in budgets() {
+    for (name, budget) in budgets().into_iter().filter(|(_, budget)| budget.time_ns > 0) {
         let time_ns = best.get(name).with_context(|| format!("{name} did not run"))? * REFERENCE_NS / reference_ns;
         let is_over = time_ns > f64::from(budget.time_ns);
         println!("{name:16} {time_ns:5.0} ns of {:5}{}", budget.time_ns, if is_over { "  TOO SLOW" } else { "" });

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 pub struct Budget {
     /// Instructions that the verifier looks at.
     pub verified_insns: u32,
-    /// The time of a run, as the example `budget` measures it.
+    /// The time of a run, as the example `budget` measures it; 0 if it does not.
     pub time_ns: u32,
 }
 

@@ -148,7 +148,11 @@ async fn churn_once(run: &Run, client: Client, choice: u32) -> Result<()> {
 
 fn service(name: &str, app: &str) -> Value {
     json!({
-        "apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "labels": {"app": app}},
+        "apiVersion": "v1", "kind": "Service",
+        "metadata": {
+            "name": name, "labels": {"app": app},
+            "annotations": {"service.skep.io/port-ranges": format!("{PORT}=50000-59999")},
+        },
         "spec": {"type": "NodePort", "selector": {"app": app}, "ports": [{"port": PORT}]},
     })
 }

@@ -485,11 +485,7 @@ fn is_daemon() -> bool {
 /// Chooses a backend of the service: the one in `picked` while it is listed, or by the affinity of
 /// the caller's network namespace.
 #[global]
-fn choose_from_service(
-    ctx: *mut bpf_sock_addr,
-    found: &mut FoundService,
-    picked: &mut ChosenBackend,
-) -> Lookup {
+fn choose_from_service(ctx: *mut bpf_sock_addr, found: &mut FoundService, picked: &mut ChosenBackend) -> Lookup {
     // SAFETY: the helper reads the context that it is given.
     let client = Ip::of_cookie(unsafe { bpf_get_netns_cookie(ctx.cast()) });
     let mut services = Services::OUTSIDE;
@@ -599,7 +595,7 @@ fn choose_backend(ctx: &SockAddrContext, dst: &Destination, chosen: &mut ChosenB
                 find_last_backend(ctx.sock_addr, dst, chosen);
             }
             chosen.called_port = dst.port;
- choose_from_service(ctx.sock_addr, &mut found, chosen)
+            choose_from_service(ctx.sock_addr, &mut found, chosen)
         }
         other => other,
     }

@@ -132,6 +132,19 @@ impl Datapath {
         drop(state);
         own.try_for_each(|own| ensure_route(own, ifindex)).context(|| format!("add a route to interface {near}"))
     }
+
+    /// Repairs the wait device, if the node has one.
+    ///
+    /// # Errors
+    /// As for [`Datapath::ensure_wait_device`].
+    pub fn repair_wait_device(&self) -> Result<(), Error> {
+        wait_link().map_or(Ok(()), |_| self.ensure_wait_device())
+    }
+}
+
+/// The interface for `host_wait`, in the calling thread's network namespace.
+pub(crate) fn wait_link() -> Option<u32> {
+    link_index(WAIT_DEVICES[1]).ok()
 }
 
 /// Removes what [`Datapath::ensure_wait_device`] has created, if anything.

@@ -9,13 +9,14 @@ use std::path::Path;
 use skep_abi::{CONFIG_DETACHED, CONFIG_FOREIGN};
 use skep_tables::Difference;
 
+use crate::datapath::wait::wait_link;
 use crate::error::Context as _;
 use crate::kernel::clsact::Clsact;
 use crate::kernel::probe::has_tcx;
 use crate::kernel::sys;
 use crate::loader::attach::{
-    AT_CGROUP, AT_L3_UPLINK, AT_OVERLAY, AT_POD, AT_UPLINK, AT_WIREGUARD, TCX_EGRESS, TCX_INGRESS, l3_links, link_info,
-    link_name, wireguard_links,
+    AT_CGROUP, AT_L3_UPLINK, AT_OVERLAY, AT_POD, AT_UPLINK, AT_WAIT, AT_WIREGUARD, TCX_EGRESS, TCX_INGRESS, l3_links,
+    link_info, link_name, wireguard_links,
 };
 use crate::{Error, Inspector};
 
@@ -163,6 +164,7 @@ impl Inspector {
         let uplinks = self.maps.links.dump()?.into_iter().map(|(ifindex, _)| (ifindex, expected(ifindex)));
         let links = uplinks.chain((overlay != 0).then_some((overlay, &AT_OVERLAY[..])));
         let links = links.chain(wireguard_links().into_iter().map(|ifindex| (ifindex, &AT_WIREGUARD[..])));
+        let links = links.chain(wait_link().map(|ifindex| (ifindex, &AT_WAIT[..])));
         Ok(pods.chain(links.map(|(ifindex, hooks)| (ifindex, (link_name(ifindex), hooks)))).collect())
     }
 }

@@ -72,7 +72,7 @@ pub(crate) static AT_L3_UPLINK: AtLink<5> = [
 pub(crate) static AT_OVERLAY: AtLink =
     [("overlay_egress", "overlay_egress", TCX_EGRESS), ("overlay_ingress", "overlay_ingress", TCX_INGRESS)];
 /// At the device for the host's connections to sleeping Services.
-static AT_WAIT: AtLink<1> = [("host_wait_", "host_wait", TCX_INGRESS)];
+pub(crate) static AT_WAIT: AtLink<1> = [("host_wait_", "host_wait", TCX_INGRESS)];
 /// At Skep's WireGuard devices.
 pub(crate) static AT_WIREGUARD: AtLink<1> = [("wireguard_", "wg_ingress", TCX_INGRESS)];
 

@@ -76,7 +76,7 @@ struct Share {
     len: usize,
     /// The number of its last call, and that call's service.
     last: (u64, u32),
-    /// By service, in the order of arrival.
+    /// By service. Those of one client are in the order of arrival.
     services: BTreeMap<u32, Vec<Waiter>>,
 }
 
@@ -178,6 +178,12 @@ impl Queue {
 
     /// Records the answer to a call. Returns the number of packets that a denial removes.
     pub(super) fn finish_call(&mut self, call: &Call, is_allowed: Option<bool>, now: Instant) -> usize {
+        // Clients take turns, or one that wakes nothing would block those behind it.
+        if is_allowed != Some(true)
+            && let Some(waiters) = self.senders.get_mut(&call.sender).and_then(|it| it.services.get_mut(&call.id))
+        {
+            waiters.sort_by_key(|waiter| waiter.call.source == call.source);
+        }
         if is_allowed != Some(false) {
             self.called.insert(call.id, Some(now.plus(CALL_INTERVAL)));
             return 0;
@@ -247,6 +253,15 @@ mod tests {
         assert_eq!((queue.expire(now + TIMEOUT / 2).len(), queue.expire(now + TIMEOUT).len(), queue.len()), (0, 1, 0));
         let kept = (0..100).filter(|_| add(&mut queue, (Sender::Host, 2), 1, Protocol::Udp, now).is_ok());
         assert_eq!(kept.count(), WAITING_DATAGRAMS_MAX);
+    }
+
+    #[test]
+    fn a_client_whose_call_fails_does_not_block_the_next() {
+        let (mut queue, now) = (Queue::default(), Instant::now());
+        (1..3).for_each(|client| add(&mut queue, (Sender::Outside, 1), client, Protocol::Tcp, now).unwrap());
+        let first = queue.next_call(now).unwrap();
+        assert_eq!(queue.finish_call(&first, None, now), 0);
+        assert_ne!(queue.next_call(now + CALL_INTERVAL).unwrap().source, first.source);
     }
 
     #[test]

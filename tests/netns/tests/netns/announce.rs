@@ -18,9 +18,9 @@ use skep_testkit::wait_until;
 /// In the network of the nodes and of the host outside.
 pub(crate) const ADDRESSES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 168, 77, 200)), IpAddr::V6(Ipv6Addr::new(0xfd00, 0x77, 0, 0, 0, 0, 0, 0x200))];
-const LONG: Duration = Duration::from_secs(3_600);
+pub(crate) const LONG: Duration = Duration::from_secs(3_600);
 
-fn announce(node: &Member, addresses: &[IpAddr], is_fresh: bool, valid: Duration) -> Memberships {
+pub(crate) fn announce(node: &Member, addresses: &[IpAddr], is_fresh: bool, valid: Duration) -> Memberships {
     let (all, mut memberships) = (addresses.iter().copied().collect::<BTreeSet<_>>(), Memberships::default());
     let (fresh, datapath) = (if is_fresh { all.clone() } else { BTreeSet::new() }, node.datapath());
     node.netns.enter(|| datapath.announce(&all, &fresh, valid, &mut memberships)).unwrap().unwrap();

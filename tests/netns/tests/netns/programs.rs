@@ -8,10 +8,12 @@ use skep_netns::{Cluster, Setup, World, budgets};
 
 #[test]
 fn programs_load_within_their_budget() {
-    // The programs of the tunnel and of drivers are not attached by default.
+    // The programs of the tunnel, of drivers and of the wait device are not attached by default.
     let (routing, xdp) = (RoutingMode::Vxlan, Xdp::Native);
     let cluster = Cluster::new(&Setup { nodes: 1, pods: 0, routing, xdp, ..Setup::default() });
-    let mut rows = cluster.nodes[0].datapath().inspect().programs().unwrap();
+    let node = &cluster.nodes[0];
+    node.netns.enter(|| node.datapath().ensure_wait_device()).unwrap().unwrap();
+    let mut rows = node.datapath().inspect().programs().unwrap();
     drop(cluster);
     let world = World::new(1);
     rows.extend(world.datapath().inspect().programs().unwrap());

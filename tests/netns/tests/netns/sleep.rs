@@ -8,13 +8,15 @@ use std::time::Duration;
 use skep_abi::{LAST_USED, Metric, PROTO_TCP};
 use skep_bpf::{Explainer, Question, Sender, Surroundings, Verdict, WaitingPacket};
 use skep_netmodel::sleep::{Phase, Sleep};
-use skep_netmodel::{Change, Protocol, RoutingMode};
+use skep_netmodel::{Algorithm, Change, Frontend, FrontendAddress, Protocol, RoutingMode, Scope};
 use skep_netns::{
     Cluster, OUTSIDE, POD_PORT, Setup, backend, call_at, cluster_ip, datagrams_at, moved, node_port, service,
     there_and_back, write_element,
 };
 use skep_testkit::{Netns, wait_until};
 use socket2::{Domain, Socket, Type};
+
+use crate::announce::{ADDRESSES, LONG, announce};
 
 const PORT: u16 = 30_080;
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -67,16 +69,19 @@ fn begin(cluster: &Cluster, (from, to): (&Netns, SocketAddr), kind: Type) -> (So
     socket.set_nonblocking(false).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     let own = socket.local_addr().unwrap().as_socket().unwrap();
-    let packet = cluster.block_on(async {
-        let mut packets = cluster.nodes[0].datapath().waiting_packets().unwrap();
+    (socket, next_waiting(cluster, 0, own))
+}
+
+fn next_waiting(cluster: &Cluster, node: usize, own: SocketAddr) -> WaitingPacket {
+    cluster.block_on(async {
+        let mut packets = cluster.nodes[node].datapath().waiting_packets().unwrap();
         loop {
             let batch = tokio::time::timeout(TIMEOUT, packets.next()).await.expect("a waiting packet").unwrap();
             if let Some(packet) = batch.into_iter().find(|it| it.client == own) {
                 break packet;
             }
         }
-    });
-    (socket, packet)
+    })
 }
 
 fn resend(cluster: &Cluster, packet: WaitingPacket, is_last: bool) {
@@ -185,4 +190,51 @@ fn a_flood_is_dropped_and_explain_wakes_nothing() {
     let socket = datagrams_at(&pod.netns, 0, vip(0));
     (0..5_000).for_each(|_| assert_eq!(socket.send(b"who").unwrap(), 3));
     assert!(node.counter(Metric::DropWaitFull) > 0);
+}
+
+#[test]
+fn with_direct_server_return_a_datagram_waits_at_both_nodes_if_its_source_is_allowed() {
+    for routing in [RoutingMode::Native, RoutingMode::Vxlan] {
+        let cluster = start(routing);
+        let (entry, pod, to) = (&cluster.nodes[0], cluster.pod(1, 0), SocketAddr::new(ADDRESSES[0], 80));
+        let set = |node: usize, phase, source: IpAddr| {
+            let frontend = Frontend { address: FrontendAddress::Balancer(to.ip()), port: 80, scope: Scope::External };
+            let mut change = service("udp", Protocol::Udp, &[frontend], &[backend(pod.addresses[0], POD_PORT)]);
+            let Change::Set(spec) = &mut change else { unreachable!() };
+            let spec = Arc::make_mut(spec);
+            (spec.options.dsr, spec.options.algorithm, spec.sources) = (true, Algorithm::Maglev, vec![source.into()]);
+            spec.options.sleep = Some(Sleep { idle_s: 1, wake_timeout_s: 1, phase, since_s: 0 });
+            cluster.nodes[node].datapath().apply_services(&[change]).unwrap();
+        };
+        let _groups = announce(entry, &ADDRESSES, false, LONG);
+        set(0, Phase::Draining, [198, 51, 100, 1].into());
+        datagrams_at(&cluster.outside, 0, to).send(b"who").unwrap();
+        wait_until("the drop", TIMEOUT, || Ok(entry.counter(Metric::DropSource) == 1)).unwrap();
+        assert_eq!(entry.counter(Metric::Waiting), 0);
+
+        (0..2).for_each(|node| set(node, Phase::Draining, OUTSIDE));
+        let socket = datagrams_at(&cluster.outside, 0, to);
+        socket.send(b"who").unwrap();
+        for (index, node) in cluster.nodes.iter().enumerate() {
+            let packet = next_waiting(&cluster, index, socket.local_addr().unwrap());
+            set(index, Phase::Awake, OUTSIDE);
+            node.netns.enter(|| node.datapath().resend(packet, false)).unwrap().unwrap();
+        }
+        let mut answer = [0; 256];
+        let len = socket.recv(&mut answer).unwrap();
+        let expected = format!("{} {}", pod.name, socket.local_addr().unwrap());
+        assert_eq!(str::from_utf8(&answer[..len]).unwrap().trim(), expected, "{routing:?}");
+    }
+}
+
+#[test]
+fn a_wait_device_without_its_program_is_reported_and_repaired() {
+    let cluster = Cluster::new(&Setup { nodes: 1, pods: 0, ..Setup::default() });
+    let node = &cluster.nodes[0];
+    let add = "link add skep-wait type veth peer name skep-wait-peer".split(' ');
+    assert!(node.netns.command("ip").unwrap().args(add).status().unwrap().success());
+    let verify = || node.netns.enter(|| node.datapath().inspect().verify_programs()).unwrap().unwrap();
+    assert_eq!(Vec::from_iter(verify().into_iter().map(|it| it.desired)), ["host_wait"]);
+    node.netns.enter(|| node.datapath().repair_programs()).unwrap().unwrap();
+    assert_eq!(verify(), []);
 }
