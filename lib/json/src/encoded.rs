@@ -28,12 +28,10 @@ pub fn check_encoded(json: &[u8]) -> Result<(), Excess> {
 }
 
 /// Whether the text has too few brackets to be too deep, and no `$`. Most objects do, and these
-/// loops are vectorized. Empty objects, of which managed fields have many, add one level in all.
+/// loops are vectorized.
 fn is_plain(json: &[u8]) -> bool {
-    let opens = |sum: u8, (byte, next): (&u8, &u8)| sum + u8::from(matches!(byte, b'{' | b'[') & (*next != b'}'));
-    let chunks = json.chunks(128).zip(json.get(1..).unwrap_or_default().chunks(128));
-    let opened: usize = chunks.map(|(bytes, next)| usize::from(bytes.iter().zip(next).fold(0, opens))).sum();
-    opened < OBJECT_DEPTH_MAX && !json.contains(&b'$')
+    let opened = |chunk: &[u8]| chunk.iter().fold(0_u8, |sum, byte| sum + u8::from(matches!(byte, b'{' | b'[')));
+    json.chunks(128).map(|chunk| usize::from(opened(chunk))).sum::<usize>() <= OBJECT_DEPTH_MAX && !json.contains(&b'$')
 }
 
 /// The text after the quote that closes the current string.

@@ -247,7 +247,8 @@ async fn follow(name: String, client: Client, writer: ServiceLoop, stop: Cancell
     let writing = async {
         let Ok(Some(own)) = seen.wait_for(Option::is_some).await.map(|own| own.clone()) else { return };
         writer.health.set_eligible(own.eligible);
-        let identity = NodeIdentity { name: name.clone(), zone: own.zone, addresses: own.addresses, ..NodeIdentity::default() };
+        let identity =
+            NodeIdentity { name: name.clone(), zone: own.zone, addresses: own.addresses, ..NodeIdentity::default() };
         let reported = Arc::clone(&writer.health);
         let zones = WatchStream::new(seen).filter_map(ready).map(move |own: NodeState| {
             reported.set_eligible(own.eligible);
@@ -283,7 +284,7 @@ fn read(node: &Node) -> NodeState {
     let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
     NodeState {
- addresses: addresses.filter_map(|it| it.address.parse().ok()).collect(),
+        addresses: addresses.filter_map(|it| it.address.parse().ok()).collect(),
         is_switched: has(SWITCH_LABEL),
         is_serving: has((SERVING_LABEL, "true")),
         message: conditions.find(|it| it.type_ == PROXY_CONDITION).and_then(|it| it.message.clone()),

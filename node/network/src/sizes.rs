@@ -9,6 +9,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{ListParams, ObjectList};
 use kube::{Api, Client};
 use skep_bpf::Sizes;
+use skep_informer::Lenient;
 
 /// The objects of each kind that stand for all.
 const SAMPLE: u32 = 64;
@@ -23,7 +24,8 @@ pub(crate) async fn map_sizes(client: &Client, pin_dir: &Path) -> Sizes {
     if pin_dir.exists() {
         return Sizes::default();
     }
-    let (services, slices) = (Api::<Service>::all(client.clone()), Api::<EndpointSlice>::all(client.clone()));
+    let (services, slices) =
+        (Api::<Lenient<Service>>::all(client.clone()), Api::<Lenient<EndpointSlice>>::all(client.clone()));
     let first = ListParams::default().limit(SAMPLE);
     let both = futures::future::try_join(services.list(&first), slices.list(&first));
     let Ok(Ok((services, slices))) = tokio::time::timeout(TIMEOUT, both).await else {
@@ -40,8 +42,8 @@ fn len<T>(list: Option<&Vec<T>>) -> usize {
 }
 
 /// Extrapolates a sum from the first page of a list.
-fn total<K: Clone>(page: &ObjectList<K>, size: impl Fn(&K) -> usize) -> usize {
+fn total<K: Clone>(page: &ObjectList<Lenient<K>>, size: impl Fn(&K) -> usize) -> usize {
     let others = page.metadata.remaining_item_count.and_then(|count| usize::try_from(count).ok()).unwrap_or(0);
-    let sum: usize = page.items.iter().map(size).sum();
+    let sum: usize = page.items.iter().map(|item| size(&item.0)).sum();
     sum.saturating_mul(others.saturating_add(page.items.len())) / page.items.len().max(1)
 }

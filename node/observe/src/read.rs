@@ -205,7 +205,8 @@ fn backend(row: BackendRow, open: Option<&OpenConnections>, has_range: bool) -> 
         BackendState::Ejected(reason) => ("ejected", reason.name()),
         BackendState::Terminating => ("terminating", ""),
     };
-    let [first, last] = if has_range { [0, u16::MAX] } else { [row.port; 2] }.map(|it| SocketAddr::new(row.address, it));
+    let [first, last] =
+        if has_range { [0, u16::MAX] } else { [row.port; 2] }.map(|it| SocketAddr::new(row.address, it));
     let count =
         |all: &OpenConnections| Some(all.get(&row.service_id)?.range(first..=last).map(|(_, it)| it.all).sum::<u32>());
     let open = open.filter(|_| row.protocol == "TCP").map(|all| count(all).unwrap_or(0));

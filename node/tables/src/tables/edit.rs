@@ -111,7 +111,7 @@ impl Tables {
         list.spec = Arc::downgrade(&edit.next);
         let gone = edit.removed.iter().map(encode).filter(|row| !list.positions.contains_key(&key(row)));
         let swept = gone.filter(|row| is_swept(row, edit.next.options.reset));
-plan.removed_backends.extend(swept.map(|row| entry.as_removed(&row)));
+        plan.removed_backends.extend(swept.map(|row| entry.as_removed(&row)));
 
         let Spare { range, stale, .. } = list.spares.pop_front().expect("the list has a spare");
         let row = |&at: &usize| (range.base + at as u32, Arc::<[Backend]>::from([list.rows[at]]));

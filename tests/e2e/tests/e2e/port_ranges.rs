@@ -101,7 +101,8 @@ fn policies_and_outlier_detection_apply_to_a_range() -> Result<()> {
         waited.with_context(|| format!("expected {parts:?} in {text}"))
     };
     fleet.kubectl(&["create", "service", "clusterip", "echo", "--tcp=80:8080"])?;
-    let annotate = |value: &str| fleet.kubectl(&["annotate", "service/echo", &format!("service.skep.io/port-ranges={value}")]);
+    let annotate =
+        |value: &str| fleet.kubectl(&["annotate", "service/echo", &format!("service.skep.io/port-ranges={value}")]);
     let error = format!("{:#}", annotate("81=all").unwrap_err());
     assert!(error.contains("must begin with the name or number of a port in spec.ports"), "{error}");
     annotate("80=9000-9999")?;
