@@ -42,6 +42,16 @@ kubectl wait service/balanced --for="jsonpath={.status.loadBalancer.ingress[0].i
 eventually from_outside "$net.100"
 kubectl delete service/balanced loadbalancerippool/default l2announcement/default
 
+echo "== A Service with times that k8s-openapi cannot read"
+has_odd() { skep net service list | grep "^default/odd.*:$1 " >/dev/null; }
+kubectl create service clusterip odd --tcp 80
+kubectl patch service odd --subresource status -p '{"status": {"conditions": [{"type": "A", "status": "True", "reason": "A"}]}}'
+kubectl patch service odd --type json -p '[{"op": "replace", "path": "/spec/ports/0/port", "value": 81},
+ {"op": "replace", "path": "/metadata/managedFields/0/time", "value": "9999-12-31T23:59:59Z"}]'
+eventually has_odd 81
+kubectl delete service odd
+eventually fails has_odd 81
+
 echo "== The Corefile is in effect"
 kubectl -n kube-system get configmap coredns -o yaml |
     sed 's/^\( *\)ready$/&\n\1rewrite name alias.example echo.default.svc.cluster.local/' | kubectl replace -f -
