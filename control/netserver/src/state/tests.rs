@@ -227,8 +227,7 @@ fn address(pod: &Pod) -> Option<IpAddr> {
     pod.status.as_ref()?.pod_ips.as_ref()?.first()?.ip.parse().ok()
 }
 
-proptest! {
-    #[test]
+#[test]
 fn a_replaced_endpoint_takes_a_tenth_of_the_bytes_unless_the_node_is_older_or_far_behind() {
     let mut world = World::default();
     let [current, slow, stalled, older] = ["current", "slow", "stalled", "older"].map(|it| (it, world.join(it)));
@@ -262,7 +261,8 @@ fn a_replaced_endpoint_takes_a_tenth_of_the_bytes_unless_the_node_is_older_or_fa
     assert_eq!(sent(&mut world, &stalled), whole);
 }
 
-#[test]
+proptest! {
+    #[test]
     fn a_nodes_view_gives_the_same_verdicts_as_all_objects(steps in prop::collection::vec(step(), 1..60)) {
         let mut world = World::default();
         for name in ["n0", "n1"] { world.write(NAMESPACES, name, json!({})); }

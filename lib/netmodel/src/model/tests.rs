@@ -548,7 +548,7 @@ fn maglev_tables_count_as_entries() {
     let mut size = |service: &Service| {
         model.upsert_service(service);
         let name = ObjectName::new("shop", "web");
-        entries(&model.services[&name], &model.slices[&name])
+        entries(&model.services[&name], model.slices[&name].iter())
     };
     let plain = size(&service);
     service.metadata.annotations = Some([("service.skep.io/lb-algorithm".to_owned(), "maglev".to_owned())].into());
