@@ -75,12 +75,14 @@ pub(crate) fn with_network(name: &str, nodes: u8, images: &[PathBuf], work: impl
 }
 
 /// Measures kube-proxy and the chart in a new cluster, which is kept after a failure.
-pub(crate) fn measure_chart(services: u32) -> Result<()> {
+pub(crate) fn measure_chart(services: u32, profile: Profile, flags: &[String]) -> Result<()> {
     const NAME: &str = "chart";
     build::binaries(Profile::Dev, &build::RELEASED)?;
-    start(NAME, 2, &Options { cni: "vxlan".to_owned(), kube_proxy: "nftables".to_owned() }, Profile::Release)?;
+    start(NAME, 2, &Options { cni: "vxlan".to_owned(), kube_proxy: "nftables".to_owned() }, profile)?;
     let out = tempfile::Builder::new().prefix("chart-speed-").tempdir_in(paths::cache())?.keep();
-    shell::run(command("speed.sh", Some(tools::HELM.directory()?))?.arg(NAME).arg(out).arg(services.to_string()))?;
+    shell::run(
+        command("speed.sh", Some(tools::HELM.directory()?))?.arg(NAME).arg(out).arg(services.to_string()).args(flags),
+    )?;
     shell::run(&mut script(NAME, "down")?)
 }
 
