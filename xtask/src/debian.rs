@@ -144,7 +144,7 @@ pub(crate) fn archive() -> Result<PathBuf> {
 
 /// Returns the archive with a TURN server.
 pub(crate) fn coturn() -> Result<PathBuf> {
-    images("coturn", &[Recipe { name: "docker.io/library/debian-coturn:4", packages: &["coturn"] }])
+    images("coturn", &[Recipe { name: "localhost/debian-coturn:4", packages: &["coturn"] }])
 }
 
 /// Returns an archive of images. Builds it if it is missing or Debian has newer packages.
@@ -226,6 +226,7 @@ fn apt(archives: &Path) -> Command {
 fn unpack(archives: impl Iterator<Item = PathBuf>) -> Result<Layer> {
     let work = tempfile::tempdir_in(paths::cache())?;
     let (root, packed) = (work.path().join("root"), work.path().join("layer.tar"));
+    fs::create_dir(&root)?;
     for archive in archives {
         run(Command::new("dpkg-deb").arg("--extract").arg(archive).arg(&root))?;
     }

@@ -62,7 +62,8 @@ fn coturn_relays_at_any_of_ten_thousand_ports() -> Result<()> {
     let (fleet, node) = (&test.fleet, test.fleet.nodes().remove(0));
     fleet.load_image(Path::new(&tool("SKEP_COTURN")?))?;
     fleet.kubectl(&["create", "secret", "generic", "turn", "--from-literal=password=unused"])?;
-    let example = EXAMPLE.replace("192.0.2.20", &BALANCER.to_string()).replace("coturn/coturn:4.6", "debian-coturn:4");
+    let example =
+        EXAMPLE.replace("192.0.2.20", &BALANCER.to_string()).replace("coturn/coturn:4.6", "localhost/debian-coturn:4");
     test.apply(&(example.replace("--lt-cred-mech", "--no-auth") + POOL))?;
     fleet.kubectl(&["rollout", "status", "deployment/turn", "--timeout=120s"])?;
     let socket = |port: u16| anyhow::Ok(fleet.router().enter(|| UdpSocket::bind((ROUTER, port)))??);
