@@ -67,7 +67,7 @@ fn clients_follow_the_proxy_variables_except_within_the_cluster() -> Result<()> 
     test.fleet.kill_node(NODE)?;
     test.fleet.environment[0].1 = format!("{OUTSIDE}:1");
     test.fleet.start_node(NODE, &[])?;
-    test.fleet.kubectl(&["run", "later", "--image=skep-echo:v1"])?;
+    test.fleet.kubectl(&["run", "later", "--image=skep-echo:v1", "--", "serve"])?;
     test.wait_for(&["pod", "later"], |row| row.contains("Running")).map(drop)
 }
 
