@@ -298,7 +298,7 @@ mod tests {
         endpoints.observe_service(&Event::Apply(from_value(json!({"metadata": metadata})).unwrap()));
         endpoints.take_changed();
         for name in ["spare", "web"] {
-            let metadata = json!({"namespace": "a", "name": name, "labels": {"kubernetes.io/service-name": name}});
+            let metadata = json!({"namespace": "a", "name": name, "uid": name, "resourceVersion": "1", "labels": {"kubernetes.io/service-name": name}});
             let slice =
                 json!({"metadata": metadata, "addressType": "IPv4", "endpoints": [{"addresses": ["10.0.0.1"]}]});
             endpoints.observe(Event::Apply(from_value(slice).unwrap()));
