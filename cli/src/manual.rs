@@ -86,7 +86,10 @@ mod tests {
 
     #[test]
     fn the_chapter_is_up_to_date() {
-        assert!(markdown() == include_str!("../../docs/commands.md"), "docs/commands.md is out of date: run ./x docs");
+        assert!(
+            markdown() == include_str!("../../docs/reference/commands.md"),
+            "docs/reference/commands.md is out of date: run ./x docs"
+        );
     }
 
     /// Returns the first word of a command line that is not a known subcommand or flag.

@@ -1,4 +1,4 @@
-# Sends a node's container logs to an OTLP receiver with Fluent Bit. See docs/logging.md.
+# Sends a node's container logs to an OTLP receiver with Fluent Bit. See docs/guides/operations/logging.md.
 parsers:
   # NAMESPACE_POD_UID/CONTAINER/RESTARTS.log
   - name: skep_file

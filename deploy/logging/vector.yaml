@@ -1,4 +1,4 @@
-# Sends a node's container logs to Loki with Vector. See docs/logging.md.
+# Sends a node's container logs to Loki with Vector. See docs/guides/operations/logging.md.
 data_dir: ${SKEP_STATE_DIR}/vector
 
 sources:

@@ -1,4 +1,4 @@
-# Prometheus configuration for a Skep cluster; see docs/monitoring.md. Inside the cluster, it works unchanged with the
+# Prometheus configuration for a Skep cluster; see docs/guides/operations/monitoring.md. Inside the cluster, it works unchanged with the
 # ServiceAccount from access.yaml. Outside, set `kubeconfig_file` in each `kubernetes_sd_configs`, and the paths of the
 # token and the CA certificate.
 global:

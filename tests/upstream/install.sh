@@ -1,5 +1,5 @@
 #!/bin/bash
-# Installs the mode network with the commands of docs/existing-clusters.md, for `./x conformance --chart`.
+# Installs the mode network with the commands of docs/getting-started/existing-clusters.md, for `./x conformance --chart`.
 #
 # usage: install.sh NAME    a cluster of cluster.sh without a pod network and kube-proxy
 set -euo pipefail

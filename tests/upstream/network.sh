@@ -1,5 +1,5 @@
 #!/bin/bash
-# Runs the commands of docs/existing-clusters.md for the mode network. Fails if an upgrade loses one request.
+# Runs the commands of docs/getting-started/existing-clusters.md for the mode network. Fails if an upgrade loses one request.
 #
 # usage: network.sh NAME    a cluster of cluster.sh with two nodes, without a pod network and kube-proxy
 set -Eeuo pipefail

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Runs the commands of docs/existing-clusters.md under load, from observing to uninstalling. Fails if one request is lost.
+# Runs the commands of docs/getting-started/existing-clusters.md under load, from observing to uninstalling. Fails if one request is lost.
 #
 # usage: service-proxy.sh NAME    a cluster of cluster.sh with two nodes, a pod network and kube-proxy
 set -Eeuo pipefail

@@ -30,7 +30,7 @@ use skep_benchmark::{Results, table, write_report};
 use crate::build::{self, Profile};
 use crate::shell::{self, say};
 
-/// Run a benchmark, and print medians with confidence intervals. See `docs/benchmarks.md` for how
+/// Run a benchmark, and print medians with confidence intervals. See `docs/development/benchmarks.md` for how
 /// to read them, and `skep bench compare` to compare two runs.
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -38,7 +38,7 @@ Examples:
   ./x bench pods --out /tmp/pods
   ./x bench dispatch --quick        for its flags, see `skep bench dispatch --help`
   ./x bench ingress --quick         for its flags, see `./x bench ingress --built -- --help`
-  ./x bench scheduler --peer kube-scheduler --sizes 1000:10000        see docs/scheduling.md")]
+  ./x bench scheduler --peer kube-scheduler --sizes 1000:10000        see docs/guides/workloads/scheduling.md")]
 pub(crate) struct Args {
     /// The benchmark to run.
     name: Name,

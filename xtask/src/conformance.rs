@@ -75,7 +75,7 @@ pub(crate) struct Args {
     /// Timeout per test. Some tests wait ten minutes for a pod that must not start.
     #[arg(long, value_name = "SECONDS", default_value_t = 900)]
     limit: u64,
-    /// Also run non-conformance tests. docs/conformance.md does not list them.
+    /// Also run non-conformance tests. docs/results/conformance.md does not list them.
     #[arg(long)]
     all: bool,
     /// Run this many non-conformance tests, sampled evenly from the suite. Excludes slow,
@@ -83,7 +83,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "COUNT", conflicts_with = "all")]
     sample: Option<usize>,
     /// Test the chart's mode `network` in a cluster of upstream's binaries, with sig-network's
-    /// conformance and network policy tests. Does not write docs/conformance.md.
+    /// conformance and network policy tests. Does not write docs/results/conformance.md.
     #[arg(long)]
     chart: bool,
     /// Run only tests whose names match this Go regular expression.
@@ -107,7 +107,7 @@ struct Run<'a> {
     record: Mutex<Record>,
 }
 
-/// Runs the tests, and writes the results to docs/conformance.md.
+/// Runs the tests, and writes the results to docs/results/conformance.md.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let (suite, missing) = (Suite::open(&args.suite)?, Missing::read()?);
     let directory = paths::cache().join(if args.chart { CHART_CLUSTER } else { CLUSTER });
@@ -136,7 +136,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     for seen in &failed {
         println!("failed: {}\n        {}", seen.test, suite::log_path(&logs, &seen.test).display());
     }
-    println!("\n{}{}", record.summary(), if args.chart { "" } else { "; see docs/conformance.md" });
+    println!("\n{}{}", record.summary(), if args.chart { "" } else { "; see docs/results/conformance.md" });
     if up::stopping() {
         say("interrupted; rerun with --continue to run the remaining tests");
     }

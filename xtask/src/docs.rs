@@ -19,8 +19,8 @@ const MARK: &str = "<!-- `./x docs` writes the rest of this file. -->\n";
 type Make = fn(&Path) -> Result<String>;
 
 const CHAPTERS: [(&str, Make); 3] = [
-    ("docs/drop-reasons.md", |root| Ok(drop_reasons(&text(root, "ebpf/abi/src/metric.rs")?))),
-    ("docs/limits.md", limits::tables),
+    ("docs/reference/drop-reasons.md", |root| Ok(drop_reasons(&text(root, "ebpf/abi/src/metric.rs")?))),
+    ("docs/reference/limits.md", limits::tables),
     ("docs/SUMMARY.md", |root| Ok(decisions(&text(root, "docs/adr/README.md")?))),
 ];
 
@@ -31,10 +31,10 @@ pub(crate) fn run() -> Result<()> {
     }
     build::binaries(Profile::Dev, &["skep"])?;
     let commands = read(Command::new(build::skep(Profile::Dev)).arg("manual"))?;
-    fs::write(root.join("docs/commands.md"), commands).context("write docs/commands.md")
+    fs::write(root.join("docs/reference/commands.md"), commands).context("write docs/reference/commands.md")
 }
 
-/// Fails if a generated chapter is out of date. A test of the CLI checks `docs/commands.md`.
+/// Fails if a generated chapter is out of date. A test of the CLI checks `docs/reference/commands.md`.
 pub(crate) fn check(root: &Path) -> Result<()> {
     for (chapter, make) in CHAPTERS {
         ensure!(generated(root, chapter, make)? == text(root, chapter)?, "{chapter} is out of date: run ./x docs");
@@ -94,7 +94,7 @@ mod tests {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let text = |name: &str| fs::read_to_string(root.join(name)).unwrap();
         check(&root).unwrap();
-        assert!(text("docs/drop-reasons.md").contains("| 1 | `no_backend` | A connection"));
+        assert!(text("docs/reference/drop-reasons.md").contains("| 1 | `no_backend` | A connection"));
         for directory in ["", "adr/"] {
             for entry in fs::read_dir(root.join("docs").join(directory)).unwrap() {
                 let page = format!("{directory}{}", entry.unwrap().file_name().display());

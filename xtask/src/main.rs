@@ -69,7 +69,7 @@ enum Verb {
     Kubectl(kubectl::Args),
     /// Run the tests. The long ones need --all, or a name.
     Test(test::Args),
-    /// Run the Kubernetes e2e suite against a cluster, and write docs/conformance.md.
+    /// Run the Kubernetes e2e suite against a cluster, and write docs/results/conformance.md.
     Conformance(conformance::Args),
     /// Compare Skep with the software that it replaces.
     #[command(subcommand)]

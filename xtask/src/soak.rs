@@ -16,7 +16,7 @@ Examples:
   ./x soak --aged                          one node whose tables fill and whose counters wrap
   ./x soak --skep /usr/bin/skep
 
-Exit codes: 0 every check passed, 1 a check failed or the run was interrupted. See docs/soak.md.";
+Exit codes: 0 every check passed, 1 a check failed or the run was interrupted. See docs/development/soak.md.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]

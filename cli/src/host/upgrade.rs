@@ -124,7 +124,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if let (Err(error), true) = (&outcome, is_replaced.get()) {
         // Roll back even if the terminal is gone.
         let _ = writeln!(std::io::stderr(), "skep: {}", crate::describe(error));
-        roll_back(&machine, args).context("rollback also failed; see docs/operate.md, \"Rolling back\"")?;
+        roll_back(&machine, args)
+            .context("rollback also failed; see docs/guides/operations/configuration.md, \"Rolling back\"")?;
         outcome = Err(anyhow::anyhow!("upgrade failed; rolled back to the old binary ({from})"));
     }
     if let Some((kubeconfig, node)) = drained {

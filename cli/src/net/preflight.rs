@@ -84,7 +84,7 @@ async fn observe_nodes(cx: &Context, client: &Client, findings: &mut Findings) -
     .await?;
     ensure!(
         !conditions.is_empty(),
-        "no node reports: install the chart skep-network in mode observe (docs/existing-clusters.md)"
+        "no node reports: install the chart skep-network in mode observe (docs/getting-started/existing-clusters.md)"
     );
     let mut rows = BTreeMap::new();
     for (name, answer) in cx.each(async |source| Ok(source.get::<Preflight>("preflight", &[]).await)).await? {
@@ -158,7 +158,7 @@ fn text(report: &Report, is_wide: bool) -> Text {
         parts.push(format!("{}\n  {}", printable(&head), printable(message)));
     }
     parts.push(
-        "In every cluster, Skep serves no cluster IP to outside clients. See docs/moving.md for all differences."
+        "In every cluster, Skep serves no cluster IP to outside clients. See docs/getting-started/migrate.md for all differences."
             .to_owned(),
     );
     Text::Plain(parts.join("\n\n"))

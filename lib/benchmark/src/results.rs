@@ -18,7 +18,7 @@ use crate::world::World;
 /// The schema version of results.json. It is incremented for each incompatible change.
 pub const SCHEMA: u64 = 1;
 
-/// All measurements of a run, with the context needed to assess them. `docs/benchmarks.md`
+/// All measurements of a run, with the context needed to assess them. `docs/development/benchmarks.md`
 /// describes the fields of results.json.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Results {

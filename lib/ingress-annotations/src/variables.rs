@@ -85,7 +85,9 @@ pub(crate) fn with_variables(value: &str, is_allowed: impl Fn(&str) -> bool) -> 
     };
     substitute(&value, collect).ok_or("must have the name of a variable after each $")?;
     match names.iter().find(|name| !is_allowed(name)) {
-        Some(name) => Err(format!("cannot have the variable ${name} here; docs/ingress-nginx.md lists the variables")),
+        Some(name) => Err(format!(
+            "cannot have the variable ${name} here; docs/guides/networking/ingress-nginx.md lists the variables"
+        )),
         None if names.len() > VARIABLES_MAX => Err(format!("must have at most {VARIABLES_MAX} variables")),
         None => Ok(value),
     }

@@ -1,5 +1,5 @@
 //! Measures the algorithms with a slow backend, and the connections that a dead node costs.
-//! `docs/balancing.md` describes the method.
+//! `docs/guides/networking/balancing.md` describes the method.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Compares Skep's kubelet with direct runtime calls and with upstream's kubelet. `docs/nodes.md`
+//! Compares Skep's kubelet with direct runtime calls and with upstream's kubelet. `docs/guides/operations/nodes.md`
 //! describes the metrics.
 
 use std::collections::BTreeSet;

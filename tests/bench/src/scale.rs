@@ -1,5 +1,5 @@
 //! Measures a server with thousands of simulated nodes, and a real node among them.
-//! `docs/scale.md` describes the method and the metrics.
+//! `docs/guides/operations/large-clusters.md` describes the method and the metrics.
 
 mod churn;
 mod node;

@@ -1,5 +1,5 @@
 //! Measures the scheduler: its pure plan in this process, and whole control planes with simulated
-//! nodes. `docs/scheduling.md` describes the scenarios and the metrics.
+//! nodes. `docs/guides/workloads/scheduling.md` describes the scenarios and the metrics.
 
 mod kubelets;
 mod plan;

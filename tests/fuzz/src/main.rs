@@ -1,4 +1,4 @@
-//! Fuzz targets for the decoders of untrusted bytes, in one binary. See `docs/robustness.md`.
+//! Fuzz targets for the decoders of untrusted bytes, in one binary. See `docs/concepts/robustness.md`.
 //!
 //! `SKEP_FUZZ_TARGET` selects the target; without it, the binary lists them. If `SKEP_FUZZ_CORPUS`
 //! names a directory, the target's seeds are written there first. All arguments are libFuzzer's.

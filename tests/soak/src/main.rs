@@ -1,5 +1,5 @@
 //! The soak test: three servers and three nodes under load, with `kill -9`, partitions and full
-//! disks at random. `docs/soak.md` describes the faults and the checks.
+//! disks at random. `docs/development/soak.md` describes the faults and the checks.
 //!
 //! Threads: one injects the faults of the control plane and one those of each node ([`faults`]),
 //! one holds each TCP connection ([`connections`]), and the main thread samples resource usage

@@ -1,4 +1,4 @@
-//! Generates `docs/conformance.md`, with the result of every conformance test.
+//! Generates `docs/results/conformance.md`, with the result of every conformance test.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -20,7 +20,7 @@ pub(super) fn lists(test: &str) -> bool {
 
 /// Rewrites the page. A test that is not in the record keeps its previous result.
 pub(super) fn write(version: &str, tests: &[Test], record: &Record, missing: &Missing) -> Result<()> {
-    let path = paths::root().join("docs/conformance.md");
+    let path = paths::root().join("docs/results/conformance.md");
     let former = fs::read_to_string(&path).unwrap_or_default();
     let mut names: Vec<&str> = tests.iter().map(|test| test.name.as_str()).filter(|name| lists(name)).collect();
     names.sort_unstable();

@@ -1,4 +1,4 @@
-//! The tables of `docs/limits.md`, from the constants that have the alias `limit`.
+//! The tables of `docs/reference/limits.md`, from the constants that have the alias `limit`.
 
 use std::collections::BTreeMap;
 use std::fs;

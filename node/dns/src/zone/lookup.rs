@@ -1,5 +1,5 @@
 //! Finds the records of a name, as CoreDNS's `kubernetes` plugin does with `pods insecure`. The
-//! differences are in docs/moving.md.
+//! differences are in docs/getting-started/migrate.md.
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;

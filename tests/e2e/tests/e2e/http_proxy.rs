@@ -1,4 +1,4 @@
-//! Outgoing connections through tinyproxy (docs/http-proxy.md).
+//! Outgoing connections through tinyproxy (docs/guides/operations/http-proxy.md).
 
 use std::fs;
 use std::path::Path;

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use skep_e2e::{TestCluster, WITHIN};
 use skep_testkit::wait_until;
 
-const DOCUMENT: &str = include_str!("../../../../docs/metrics.md");
+const DOCUMENT: &str = include_str!("../../../../docs/reference/metrics.md");
 
 /// Type and labels of a metric.
 type Metrics = BTreeMap<String, (String, BTreeSet<String>)>;
@@ -47,7 +47,7 @@ fn read(text: &str, all: &mut Metrics) {
     }
 }
 
-/// Compares `docs/metrics.md` with what a server and a node answer.
+/// Compares `docs/reference/metrics.md` with what a server and a node answer.
 pub(crate) fn check_metrics(test: &TestCluster, node: &str) -> Result<()> {
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     let mut answered = Metrics::new();
@@ -57,7 +57,7 @@ pub(crate) fn check_metrics(test: &TestCluster, node: &str) -> Result<()> {
     }
     let (documented, rare) = documented();
     for (name, of) in &answered {
-        assert_eq!(documented.get(name), Some(of), "{name} in docs/metrics.md");
+        assert_eq!(documented.get(name), Some(of), "{name} in docs/reference/metrics.md");
     }
     let missing: Vec<_> =
         documented.keys().filter(|name| !answered.contains_key(*name) && !rare.contains(*name)).collect();

@@ -1,4 +1,4 @@
-//! `skep certificate rotate-ca` (docs/security.md).
+//! `skep certificate rotate-ca` (docs/concepts/security.md).
 
 use std::fs;
 use std::process::Command;

@@ -1,5 +1,5 @@
 //! Credentials and their revocation, and what a local user of a machine can read
-//! (docs/security.md).
+//! (docs/concepts/security.md).
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;

@@ -1,5 +1,5 @@
 //! Broken nodes: `verify` and `explain` find each fault, and `verify --repair` fixes it. The guide
-//! `docs/service-does-not-answer.md` shows the commands' output.
+//! `docs/tutorials/debug-a-connection.md` shows the commands' output.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use skep_netns::{
     service, write_element,
 };
 
-const GUIDE: &str = include_str!("../../../../docs/service-does-not-answer.md");
+const GUIDE: &str = include_str!("../../../../docs/tutorials/debug-a-connection.md");
 
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 

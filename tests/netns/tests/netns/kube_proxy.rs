@@ -55,7 +55,7 @@ fn services_differ_from_those_of_kube_proxy_only_as_listed() {
 
 #[test]
 fn the_documentation_has_the_same_differences() {
-    let page = include_str!("../../../../docs/moving.md");
+    let page = include_str!("../../../../docs/getting-started/migrate.md");
     let section = page.split("\n#").find(|section| section.starts_with("## Differences from kube-proxy")).unwrap();
     let documented: Vec<_> = section.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next()).collect();
     let listed: Vec<_> = DIFFERENCES.lines().filter_map(|line| line.strip_prefix("## ")).collect();
