@@ -13,7 +13,7 @@ set -eu
 
 # documented NAME MACHINE: runs the block after the line `<!-- test: NAME -->` in the documentation, and answers its question.
 documented() {
-    block=$(sed -n "/^<!-- test: $1 -->\$/,/^\`\`\`\$/p" "$checkout"/docs/*.md | sed '1,2d;$d')
+    block=$(sed -n "/^<!-- test: $1 -->\$/,/^\`\`\`\$/p" "$checkout"/docs/*/*.md "$checkout"/docs/*/*/*.md | sed '1,2d;$d')
     [ -n "$block" ] || fail "the documentation has no block $1"
     printf 'set -eu\n%s\n' "$block" >"$work/files/$2.sh"
     # apt reads what is typed while it runs, so the answer is repeated.
