@@ -43,7 +43,7 @@ fn section(text: &mut String, command: &Command, parent: &str) {
     let _ = write!(text, "\n{} {name}\n\n{}\n", if parent == "skep" { "##" } else { "###" }, escape(&about));
     let rows: String = command.get_arguments().filter(|arg| !arg.is_hide_set()).map(row).collect();
     if !rows.is_empty() {
-        let _ = write!(text, "\n| argument | default | description |\n|---|---|---|\n{rows}");
+        let _ = write!(text, "\n| Argument | Default | Description |\n|---|---|---|\n{rows}");
     }
     if let Some(examples) = command.get_after_help() {
         let _ = write!(text, "\n```text\n{examples}\n```\n");
@@ -92,6 +92,14 @@ mod tests {
         );
     }
 
+    /// The pages at or below a path, except decision records.
+    fn pages(path: PathBuf) -> Vec<PathBuf> {
+        if path.is_dir() && !path.ends_with("adr") {
+            return path.read_dir().unwrap().flat_map(|entry| pages(entry.unwrap().path())).collect();
+        }
+        if path.extension() == Some("md".as_ref()) { vec![path] } else { Vec::new() }
+    }
+
     /// Returns the first word of a command line that is not a known subcommand or flag.
     fn unknown<'a>(mut command: &Command, words: impl Iterator<Item = &'a str>) -> Option<&'a str> {
         let mut is_after_flag = false;
@@ -118,9 +126,8 @@ mod tests {
         assert_eq!(unknown(&command, "net servise list".split(' ')), Some("servise"));
         assert_eq!(unknown(&command, "install node --yes --no-node".split(' ')), Some("--no-node"));
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let chapters = std::fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
         let mut count = 0;
-        for path in chapters.filter(|path| path.extension() == Some("md".as_ref())).chain([root.join("README.md")]) {
+        for path in pages(root.join("docs")).into_iter().chain([root.join("README.md")]) {
             let text = std::fs::read_to_string(&path).unwrap().replace("\\\n", " ");
             let blocks = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
             for line in blocks.flat_map(str::lines).filter_map(|line| line.split(" #").next()) {

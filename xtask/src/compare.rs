@@ -30,8 +30,8 @@ pub(crate) enum Peer {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         rest: Vec<String>,
     },
-    /// Run the commands of docs/getting-started/existing-clusters.md in clusters of upstream's binaries, under
-    /// load. Needs root and micromamba.
+    /// Run the commands of docs/getting-started/existing-clusters.md in clusters of upstream's
+    /// binaries, under load. Needs root and micromamba.
     Chart,
     /// Run `skep bench cluster` in such a cluster with kube-proxy, and after Skep has taken over.
     /// Makes a release build.

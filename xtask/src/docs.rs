@@ -1,7 +1,12 @@
-//! `./x docs`: writes the generated parts of the book. Tests check that they are up to date.
+//! `./x docs`: writes the generated parts of the book. The linter checks them, and all links.
 
+mod annotations;
+pub(crate) mod book;
+mod examples;
 mod limits;
+mod links;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -15,31 +20,95 @@ use crate::shell::read;
 /// Everything after this line in a chapter is generated.
 const MARK: &str = "<!-- `./x docs` writes the rest of this file. -->\n";
 
+const SUMMARY: &str = "docs/SUMMARY.md";
+
+/// The text of each file, by its path in the checkout.
+type Pages = BTreeMap<String, String>;
+
 /// Generates part of a chapter from the checkout.
 type Make = fn(&Path) -> Result<String>;
 
-const CHAPTERS: [(&str, Make); 3] = [
+const CHAPTERS: [(&str, Make); 4] = [
+    (annotations::PAGE, annotations::tables),
     ("docs/reference/drop-reasons.md", |root| Ok(drop_reasons(&text(root, "ebpf/abi/src/metric.rs")?))),
     ("docs/reference/limits.md", limits::tables),
-    ("docs/SUMMARY.md", |root| Ok(decisions(&text(root, "docs/adr/README.md")?))),
+    (SUMMARY, |root| Ok(decisions(&text(root, "docs/adr/README.md")?))),
 ];
 
-pub(crate) fn run() -> Result<()> {
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Write nothing, and check the generated parts, examples and links, as the linter does.
+    #[arg(long)]
+    check: bool,
+}
+
+pub(crate) fn run(args: &Args) -> Result<()> {
     let root = paths::root();
+    if args.check {
+        return check(&root);
+    }
     for (chapter, make) in CHAPTERS {
         fs::write(root.join(chapter), generated(&root, chapter, make)?)?;
+    }
+    for (page, old) in pages(&root)? {
+        let new = examples::filled(&old, |path| text(&root, path)).with_context(|| page.clone())?;
+        // Tests include some pages, and would be compiled again.
+        if new != old {
+            fs::write(root.join(page), new)?;
+        }
     }
     build::binaries(Profile::Dev, &["skep"])?;
     let commands = read(Command::new(build::skep(Profile::Dev)).arg("manual"))?;
     fs::write(root.join("docs/reference/commands.md"), commands).context("write docs/reference/commands.md")
 }
 
-/// Fails if a generated chapter is out of date. A test of the CLI checks `docs/reference/commands.md`.
+/// Fails if a generated part is out of date, or a link is broken. A test of the CLI checks
+/// `docs/reference/commands.md`.
 pub(crate) fn check(root: &Path) -> Result<()> {
     for (chapter, make) in CHAPTERS {
         ensure!(generated(root, chapter, make)? == text(root, chapter)?, "{chapter} is out of date: run ./x docs");
     }
+    let pages = pages(root)?;
+    let mut problems = links::problems(&pages, |path| root.join(path).is_file());
+    for (page, content) in &pages {
+        let checked = examples::check(page, content, |path| text(root, path));
+        problems.extend(checked.err().map(|error| format!("{page}: {error:#}")));
+    }
+    ensure!(problems.is_empty(), "errors in the documentation:\n  {}", problems.join("\n  "));
     Ok(())
+}
+
+/// Reads the files below a directory whose names end in `suffix`, except build outputs. The
+/// directory ends in a slash.
+fn files(root: &Path, directory: &str, suffix: &str) -> Result<Pages> {
+    let mut found = Pages::new();
+    for entry in fs::read_dir(root.join(directory))? {
+        let entry = entry?;
+        let path = format!("{directory}{}", entry.file_name().display());
+        if path.ends_with(suffix) {
+            found.insert(path.clone(), text(root, &path)?);
+        } else if entry.file_type()?.is_dir() && !entry.path().join("CACHEDIR.TAG").exists() {
+            found.extend(files(root, &format!("{path}/"), suffix)?);
+        }
+    }
+    Ok(found)
+}
+
+/// The Rust files of the product.
+fn sources(root: &Path) -> Result<Pages> {
+    let mut sources = Pages::new();
+    for directory in ["cli/", "control/", "ebpf/", "lib/", "node/"] {
+        sources.extend(files(root, directory, ".rs")?);
+    }
+    Ok(sources)
+}
+
+fn pages(root: &Path) -> Result<Pages> {
+    let mut pages = files(root, "docs/", ".md")?;
+    for page in ["ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "README.md", "SECURITY.md"] {
+        pages.insert(page.to_owned(), text(root, page)?);
+    }
+    Ok(pages)
 }
 
 fn text(root: &Path, name: &str) -> Result<String> {
@@ -47,8 +116,8 @@ fn text(root: &Path, name: &str) -> Result<String> {
 }
 
 fn generated(root: &Path, chapter: &str, make: Make) -> Result<String> {
-    let held = text(root, chapter)?;
-    let (by_hand, _) = held.split_once(MARK).with_context(|| format!("{chapter} lacks the line {MARK}"))?;
+    let current = text(root, chapter)?;
+    let (by_hand, _) = current.split_once(MARK).with_context(|| format!("{chapter} lacks the line {MARK}"))?;
     Ok(format!("{by_hand}{MARK}\n{}", make(root)?))
 }
 
@@ -71,7 +140,7 @@ fn drop_reasons(source: &str) -> String {
     }
     rows.sort();
     rows.into_iter()
-        .fold("| number | reason | what happened |\n|---|---|---|\n".to_owned(), |table, (_, row)| table + &row)
+        .fold("| Number | Reason | What happened |\n|---|---|---|\n".to_owned(), |table, (_, row)| table + &row)
 }
 
 /// mdBook renders only the pages that its summary names.
@@ -90,17 +159,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn generated_parts_are_up_to_date_and_every_page_is_in_the_book() {
+    fn generated_parts_are_up_to_date_and_links_work() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let text = |name: &str| fs::read_to_string(root.join(name)).unwrap();
         check(&root).unwrap();
         assert!(text("docs/reference/drop-reasons.md").contains("| 1 | `no_backend` | A connection"));
-        for directory in ["", "adr/"] {
-            for entry in fs::read_dir(root.join("docs").join(directory)).unwrap() {
-                let page = format!("{directory}{}", entry.unwrap().file_name().display());
-                let is_listed = text("docs/SUMMARY.md").contains(&format!("]({page})"));
-                assert!(is_listed || !page.ends_with(".md") || page == "SUMMARY.md", "docs/SUMMARY.md lacks {page}");
-            }
-        }
     }
 }

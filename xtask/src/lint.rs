@@ -38,7 +38,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     check("layers", &layers::check);
     check("size", &size::check);
     check("fmt", &|| fmt(args.fix));
-    check("generated docs", &|| docs::check(&paths::root()));
+    check("docs", &|| docs::check(&paths::root()));
     if shell::is_ci() {
         check("eBPF objects", &ebpf::verify);
     }

@@ -101,9 +101,11 @@ enum Verb {
     ///
     /// Example: ./x release --tag v0.2.0
     Release(release::Args),
-    /// Write the generated parts of docs/: commands and flags, drop reasons, limits, the list of
-    /// decisions.
-    Docs,
+    /// Write the generated parts of docs/: commands and flags, annotations, drop reasons, limits,
+    /// examples and the list of decisions.
+    Docs(docs::Args),
+    /// Build the documentation as a searchable website, and print its path.
+    Book,
     /// Write fields.tsv and facts.tsv from the source tree of a Kubernetes release.
     ///
     /// Example: ./x tables ../kubernetes
@@ -148,7 +150,8 @@ fn run(verb: Verb) -> Result<ExitCode> {
         Verb::Build(args) => build::binaries(args.profile(), &build::RELEASED).map(done),
         Verb::Package(args) => package::run(&args).map(done),
         Verb::Release(args) => release::run(&args).map(done),
-        Verb::Docs => docs::run().map(done),
+        Verb::Docs(args) => docs::run(&args).map(done),
+        Verb::Book => docs::book::run().map(done),
         Verb::Tables(args) => tables::run(&args).map(done),
         Verb::Cargo(args) => build::cargo(&args),
     }

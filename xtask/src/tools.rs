@@ -71,12 +71,16 @@ pub(crate) fn variables(has_long: bool) -> Vec<(&'static str, PathBuf)> {
     variables
 }
 
-/// Installs a cargo subcommand into the cache, unless `PATH` has this version or a newer one. Takes
+/// Installs a crate's binary into the cache, unless `PATH` has this version or a newer one. Takes
 /// conda-forge's build if micromamba is installed, and compiles it otherwise.
 pub(crate) fn ensure_subcommand(name: &str, version: &str) -> Result<()> {
     let numbers = |version: &str| version.split('.').map(|number| number.parse().ok()).collect::<Vec<Option<u32>>>();
     let installed = shell::read(Command::new(name).arg("--version")).unwrap_or_default();
-    if installed.split_whitespace().nth(1).is_some_and(|installed| numbers(installed) >= numbers(version)) {
+    if installed
+        .split_whitespace()
+        .nth(1)
+        .is_some_and(|installed| numbers(installed.trim_start_matches('v')) >= numbers(version))
+    {
         return Ok(());
     }
     let tools = paths::cache().join("tools");

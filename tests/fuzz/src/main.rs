@@ -1,4 +1,5 @@
-//! Fuzz targets for the decoders of untrusted bytes, in one binary. See `docs/concepts/robustness.md`.
+//! Fuzz targets for the decoders of untrusted bytes, in one binary. See
+//! `docs/development/fuzzing.md`.
 //!
 //! `SKEP_FUZZ_TARGET` selects the target; without it, the binary lists them. If `SKEP_FUZZ_CORPUS`
 //! names a directory, the target's seeds are written there first. All arguments are libFuzzer's.

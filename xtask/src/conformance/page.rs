@@ -59,7 +59,7 @@ fn page(version: &str, names: &[&str], result: impl Fn(&str) -> Option<String>, 
     let count = |(word, text)| counts.get(word).map(|count| format!("{count} {text}"));
     format!(
         "# Conformance\n\nResults of the Kubernetes conformance tests ({version}) on a two-node cluster. \
-         Written by `./x conformance`.\n\n{}.\n{sections}{TABLE}\n| area | test | result |\n| --- | --- | --- |\n{rows}",
+         Written by `./x conformance`.\n\n{}.\n{sections}{TABLE}\n| Area | Test | Result |\n| --- | --- | --- |\n{rows}",
         kinds.into_iter().filter_map(count).collect::<Vec<_>>().join(", "),
     )
 }
@@ -80,6 +80,6 @@ mod tests {
         let second = page("v1", &names, |name| name.contains('z').then(|| "needs more".to_owned()), &first);
         assert!(second.contains("| sig-a | x | fail |\n| sig-a | y | not run |\n| sig-b | z\\|1 | needs more |\n"));
         assert!(second.contains("\n1 fail, 1 need a feature that Skep lacks, 1 have not run.\n"), "{second}");
-        assert!(second.contains("run.\n\n## By hand\n\nText.\n\n## Tests\n\n| area |"), "{second}");
+        assert!(second.contains("run.\n\n## By hand\n\nText.\n\n## Tests\n\n| Area |"), "{second}");
     }
 }

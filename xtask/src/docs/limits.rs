@@ -1,7 +1,5 @@
 //! The tables of `docs/reference/limits.md`, from the constants that have the alias `limit`.
 
-use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
@@ -38,31 +36,17 @@ const SECTIONS: [(&str, &[&str]); 7] = [
 ];
 
 pub(super) fn tables(root: &Path) -> Result<String> {
-    let mut files = BTreeMap::new();
-    ["cli", "control", "ebpf", "lib", "node"].into_iter().try_for_each(|top| read_sources(root, top, &mut files))?;
+    let mut files = super::sources(root)?;
     let mut text = String::new();
     for (title, directories) in SECTIONS {
         text +=
-            &format!("## {title}\n\n| what is limited, and what happens beyond | limit | source |\n|---|---|---|\n");
+            &format!("## {title}\n\n| What is limited, and what happens beyond | Limit | Source |\n|---|---|---|\n");
         for (path, source) in files.extract_if(.., |path, _| directories.iter().any(|top| path.starts_with(top))) {
             text += &rows(&path, &source).with_context(|| format!("read the limits in {path}"))?;
         }
         text += "\n";
     }
     Ok(text.trim_end().to_owned() + "\n")
-}
-
-fn read_sources(root: &Path, directory: &str, files: &mut BTreeMap<String, String>) -> Result<()> {
-    for entry in fs::read_dir(root.join(directory))? {
-        let entry = entry?;
-        let path = format!("{directory}/{}", entry.file_name().display());
-        if entry.file_type()?.is_dir() && path != "ebpf/target" {
-            read_sources(root, &path, files)?;
-        } else if path.ends_with(".rs") {
-            files.insert(path, fs::read_to_string(entry.path())?);
-        }
-    }
-    Ok(())
 }
 
 fn rows(path: &str, source: &str) -> Result<String> {

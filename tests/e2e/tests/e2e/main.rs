@@ -21,6 +21,7 @@ mod custom;
 mod dashboard;
 mod devices;
 mod dns;
+mod documentation;
 mod drain;
 mod explain;
 mod faults;
