@@ -28,7 +28,7 @@ const PATH_LEN_MAX: u64 = 512;
 /// No real table has smaller objects on average. `{}` would grow a hundredfold when decoded.
 const OBJECT_BYTES_MIN: usize = 20;
 /// The verdicts in the flow history. All but the last are shown by default.
-pub(super) const VERDICTS: [&str; 4] = ["forwarded", "refused", "dropped", "audited"];
+pub(super) const VERDICTS: [&str; 5] = ["forwarded", "refused", "dropped", "waiting", "audited"];
 
 /// One node's directory in an archive.
 pub(super) struct Archive {
@@ -92,7 +92,7 @@ impl Archive {
         let mut verdicts: Vec<&str> = wanted.verdict.split_terminator(',').collect();
         ensure!(verdicts.iter().all(|it| VERDICTS.contains(it)), "--verdict: expected {}", VERDICTS.join(", "));
         if verdicts.is_empty() {
-            verdicts.extend(&VERDICTS[..3]);
+            verdicts.extend(&VERDICTS[..4]);
         }
         // A flow that was seen after its translation has no Service.
         let services = if wanted.service.is_empty() { Vec::new() } else { self.rows::<v1::Service>("service")? };

@@ -36,14 +36,14 @@ are reported by the pod's node. A `lost` line counts the events that overflowed 
 
 REASON of refusals: no_backend, unknown_port (the Service does not have it), reset or port_unreachable
 (nothing listens at the backend), unanswered. REASON of drops: as in `skep net drops`; kernel_* are the
-kernel's own, such as kernel_netfilter_drop.";
+kernel's own, such as kernel_netfilter_drop; wake_denied is a policy's, for a Service that sleeps.";
 
 /// Arguments of `skep net flows`.
 #[derive(clap::Args)]
 #[command(after_help = FLOWS)]
 pub(super) struct FlowsArgs {
-    /// Only these verdicts: forwarded, refused, dropped, or audited for the connections that a
-    /// policy in audit mode would deny.
+    /// Only these verdicts: forwarded, refused, dropped, waiting (for a Service to wake), or
+    /// audited for the connections that a policy in audit mode would deny.
     #[arg(long, value_delimiter = ',', value_name = "VERDICT")]
     verdict: Vec<String>,
     /// Show what happened in this time, e.g. 10m, and exit. Similar flows share a line.

@@ -2,23 +2,26 @@
 //!
 //! A node has no policies for pods that do not exist, so they are evaluated here (ADR 354).
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Container, ContainerPort, Namespace, Pod, PodTemplateSpec, Service};
+use k8s_openapi::api::core::v1::{Container, ContainerPort, Namespace, Pod, PodSpec, PodTemplateSpec, Service};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client};
 use serde_json::Value;
 use skep_fair::{FairPool, PoolLimits};
-use skep_netmodel::reference::{Cluster, Party, Target, allowed};
+use skep_netmodel::Direction;
+use skep_netmodel::reference::{Cluster, Party, Target, allowed, allowed_at_node};
 use skep_netmodel::sleep::{self, Phase};
 use skep_netstream::v1::WakeRequest;
 use skep_telemetry::{Component, Counter, Family, Labels};
 use tonic::Status;
 
+use crate::cluster_policies::NodePeer;
 use crate::hub::{Hub, blocking, tenant_of};
 use crate::interest::NodeId;
 use crate::observed::decode;
@@ -47,6 +50,8 @@ struct Scene {
     source: IpAddr,
     /// The namespace and the entry of the pod at `source`.
     client: Option<(String, Encoded)>,
+    /// The name and the labels of the node, if it is the client.
+    node: Option<(String, BTreeMap<String, String>)>,
     namespaces: Vec<Namespace>,
     policies: Vec<Encoded>,
     cluster_policies: Vec<Encoded>,
@@ -80,15 +85,23 @@ impl Waker {
             if let Some(scene) = scene.take().filter(|it| !it.policies.is_empty() || !it.cluster_policies.is_empty()) {
                 let template = self.template(&request.namespace, &state.target).await.map_err(unavailable)?;
                 let (pod, port) = backend(&service, template, request).ok_or_else(unknown)?;
-                // The pod's address will be somewhere in this range.
-                let range = self.pod_ranges.iter().find(|range| range.addr().is_ipv4() == scene.source.is_ipv4());
-                let address = range.map_or(IpAddr::from([0_u8; 4]), IpNet::broadcast);
+                let is_in_host = pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
+                let nodes = match pod.spec.as_ref().filter(|_| is_in_host || scene.node.is_some()) {
+                    Some(spec) => hub.read(&tenant, |state| candidates(&state.cluster_policies.nodes, spec)).await,
+                    None => Vec::new(),
+                };
+                // No policy keeps a node from its own pods.
+                let is_own = matches!((&nodes[..], &scene.node), ([(only, _)], Some((own, _))) if only == own);
+                let address = self.likely_address(nodes.first().filter(|_| is_in_host), scene.source);
                 let (protocol, turn) = (request.protocol.clone(), Arc::clone(&turn));
                 let evaluate = move || {
                     let _turn = turn;
-                    scene.allows(Party { address, pod: Some(&pod) }, Target { protocol: &protocol, port })
+                    scene.allows(
+                        Party { address, pod: (!is_in_host).then_some(&pod) },
+                        Target { protocol: &protocol, port },
+                    )
                 };
-                if !blocking(evaluate).await {
+                if !is_own && !blocking(evaluate).await {
                     return Ok(false);
                 }
             }
@@ -107,20 +120,23 @@ impl Waker {
         Err(Status::aborted("the Service keeps changing"))
     }
 
-    /// `None` if the client is the node, which no policy keeps from its own pods.
+    /// `None` if the request names no client.
     fn observe(&self, state: &State, node: NodeId, request: &WakeRequest) -> Result<Option<Scene>, Status> {
         // This also keeps a made-up name out of URLs.
         if !state.services.has_selector(&request.namespace, &request.name) {
             return Err(unknown());
         }
-        if request.source.is_empty() {
+        let is_node = request.source.is_empty();
+        let source = if is_node { &request.node_source } else { &request.source };
+        if source.is_empty() {
             return Ok(None);
         }
-        let source = request.source.parse::<IpAddr>().map_err(|_| Status::invalid_argument("invalid source"))?;
+        let source = source.parse::<IpAddr>().map_err(|_| Status::invalid_argument("invalid source"))?;
         let (source, interest) = (source.to_canonical(), &state.interest);
         let client =
             interest.pod_at(source).and_then(|it| Some((it.namespace.clone(), interest.pod(it)?.entry.clone())));
         if client.is_none()
+            && !is_node
             && self.pod_ranges.iter().any(|range| range.contains(&source))
             && (interest.has_policies(&request.namespace) || interest.own(node).1.next().is_some())
         {
@@ -135,7 +151,16 @@ impl Waker {
         };
         let (namespaces, policies) =
             (names.clone().map(namespace).collect(), names.flat_map(|it| entries(it)).collect());
-        Ok(Some(Scene { source, client, namespaces, policies, cluster_policies: entries("") }))
+        let own = state.nodes.get(&node).filter(|_| is_node);
+        let node = own.and_then(|it| Some((it.name.clone(), state.cluster_policies.nodes.get(&it.name)?.0.clone())));
+        Ok(Some(Scene { source, client, node, namespaces, policies, cluster_policies: entries("") }))
+    }
+
+    /// A backend's address in the family of `source`: that of `node`, or one in the pods' range.
+    fn likely_address(&self, node: Option<&(String, Vec<IpAddr>)>, source: IpAddr) -> IpAddr {
+        let of_node = node.into_iter().flat_map(|(_, addresses)| addresses).copied();
+        let mut all = of_node.chain(self.pod_ranges.iter().map(IpNet::broadcast));
+        all.find(|it| it.is_ipv4() == source.is_ipv4()).unwrap_or(IpAddr::from([0_u8; 4]))
     }
 
     /// The workload's `spec.template`; empty if it has none.
@@ -174,8 +199,21 @@ impl Scene {
             cluster_policies: self.cluster_policies.iter().filter_map(decode).filter(is_enforced).collect(),
         };
         let client = self.client.and_then(|(_, entry)| decode::<Pod>(&entry));
-        allowed(&cluster, Party { address: self.source, pod: client.as_ref() }, to, target)
+        let from = Party { address: self.source, pod: client.as_ref() };
+        allowed(&cluster, from, to, target)
+            && self
+                .node
+                .is_none_or(|(_, labels)| allowed_at_node(&cluster, (&labels, Direction::Egress), from, to, target))
     }
+}
+
+/// The first two nodes that a pod's `nodeName` and `nodeSelector` allow, with their addresses.
+fn candidates(nodes: &BTreeMap<String, NodePeer>, pod: &PodSpec) -> Vec<(String, Vec<IpAddr>)> {
+    let fits = |(name, (labels, _)): &(&String, &NodePeer)| {
+        pod.node_name.as_ref().is_none_or(|own| own.is_empty() || own == *name)
+            && pod.node_selector.iter().flatten().all(|(key, value)| labels.get(key) == Some(value))
+    };
+    nodes.iter().filter(fits).take(2).map(|(name, (_, addresses))| (name.clone(), addresses.clone())).collect()
 }
 
 fn unknown() -> Status {

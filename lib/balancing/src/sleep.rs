@@ -108,6 +108,10 @@ pub struct Sleep {
 pub struct Activity {
     /// Seconds since the last one; 0 if one is open or waits.
     pub idle_s: u32,
+    /// The same, but datagrams count at their backend's node, once they have passed all policies.
+    /// 0 if the node cannot tell. A Service is idle if either number says so on all nodes.
+    #[serde(default)]
+    pub delivered_idle_s: u32,
     /// [`Sleep::since_s`], if [`Phase::Draining`] was in the kernel before the node looked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining_since_s: Option<i64>,

@@ -8,6 +8,7 @@ pub(crate) mod endpoint;
 pub(crate) mod policy;
 pub(crate) mod pool;
 pub(crate) mod remote;
+pub(crate) mod report;
 pub(crate) mod route_mtu;
 pub(crate) mod sweep;
 pub(crate) mod takeover;
@@ -58,6 +59,7 @@ pub struct Datapath {
     state: Mutex<State>,
     /// Held during a policy transaction, and taken before `state`.
     pub(crate) policy_writer: Mutex<()>,
+    reports: report::Reports,
     following: Arc<AtomicBool>,
     _lock: Flock<File>,
 }
@@ -158,6 +160,7 @@ impl Datapath {
             inspector: RwLock::new(Arc::new(inspector)),
             state: Mutex::new(state),
             policy_writer: Mutex::default(),
+            reports: report::Reports::default(),
             following: Arc::default(),
             _lock: lock,
         })

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use skep_bpf::{Datapath, Sender, WaitingPacket};
+use skep_bpf::{Datapath, Sender, WaitEvent, WaitingPacket};
 use skep_netmodel::ObjectName;
 use skep_netstream::v1::{Kind, WakeRequest};
 use skep_netstream::{Client, Replica, Sink as _, WAKES_MAX};
@@ -55,8 +55,7 @@ pub(crate) struct Sleepers {
     is_used: AtomicBool,
     /// Notified after such a Service was written.
     pub(crate) written: Notify,
-    /// When open connections may be listed again.
-    next_scan: Mutex<Option<Instant>>,
+    scans: Mutex<activity::Scans>,
 }
 
 impl Sleepers {
@@ -98,7 +97,9 @@ async fn serve(tables: &ServiceTables, server: Option<&Client>, replica: &Replic
             _ = check.tick(), if !queue.is_idle() => release(tables.datapath(), &mut queue, replica).await?,
             _ = repair.tick() => ensure_device(tables.datapath()),
             Some((call, is_allowed)) = calls.next() => {
-                count(Outcome::Denied, queue.finish_call(&call, is_allowed, Instant::now()));
+                let denied = queue.finish_call(&call, is_allowed, Instant::now());
+                count(Outcome::Denied, denied.len());
+                report(tables.datapath(), &Vec::from_iter(denied.into_iter().map(|it| (it.packet, WaitEvent::Denied))));
                 if is_allowed == Some(true) {
                     last_used.touch(call.id);
                 }
@@ -116,15 +117,32 @@ async fn serve(tables: &ServiceTables, server: Option<&Client>, replica: &Replic
 /// Adds packets to the queue. Returns whether the Service of one has woken meanwhile.
 fn admit(tables: &ServiceTables, queue: &mut Queue, batch: Vec<WaitingPacket>) -> Result<bool> {
     let (kernel, mut ports, mut has_woken) = (tables.datapath().inspect(), HashMap::new(), false);
+    let mut events = Vec::new();
     for packet in batch {
         has_woken |= !kernel.still_waits(&packet)?;
         match ports.entry(packet.service).or_insert_with(|| find_port(tables, packet.service)) {
-            Some(port) => queue.add(port, packet, Instant::now()).unwrap_or_else(|outcome| count(outcome, 1)),
+            Some(port) => {
+                let header = WaitingPacket { frame: Vec::new(), ..packet };
+                let event = match queue.add(port, packet, Instant::now()).inspect_err(|outcome| count(*outcome, 1)) {
+                    Ok(()) => WaitEvent::Kept,
+                    Err(Outcome::Denied) => WaitEvent::Denied,
+                    Err(Outcome::Full) => WaitEvent::Full,
+                    Err(_) => continue,
+                };
+                events.push((header, event));
+            }
             // The Service is gone, or no longer scales to zero.
             None => resend(tables.datapath(), packet, true, Outcome::Released),
         }
     }
+    report(tables.datapath(), &events);
     Ok(has_woken)
+}
+
+fn report(datapath: &Datapath, events: &[(WaitingPacket, WaitEvent)]) {
+    if let Err(error) = datapath.report_waiting(events) {
+        tracing::debug!(%error, "failed to add waiting packets to the flow history");
+    }
 }
 
 fn find_port(tables: &ServiceTables, id: u32) -> Option<Arc<Port>> {
@@ -169,6 +187,7 @@ async fn wake(server: Option<&Client>, call: Call) -> (Call, Option<bool>) {
         namespace: service.namespace.clone(),
         name: service.name.clone(),
         source: if call.sender == Sender::Host { String::new() } else { call.source.to_string() },
+        node_source: if call.sender == Sender::Host { call.source.to_string() } else { String::new() },
         port_name: name.clone(),
         port: call.range_port.into(),
         protocol: protocol.to_string(),

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use skep_bpf::{
-    Datapath, FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowEvents, FlowWatch,
-    Inspector, Metric, WATCHED_SERVICES_MAX, WATCHES_MAX, event_time, reason_name,
+    Datapath, FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FLOW_WAITING, FlowEvent,
+    FlowEvents, FlowWatch, Inspector, Metric, WATCHED_SERVICES_MAX, WATCHES_MAX, event_time, reason_name,
 };
 use skep_cni::Network;
 use tokio::runtime::Handle;
@@ -31,8 +31,14 @@ const BATCHES_QUEUED_MAX: usize = 8;
 const DECIDED: (u8, &str) = (FLOW_DECIDED, "decided");
 /// Also only on request, because the connection is reported as forwarded too.
 const AUDITED: (u8, &str) = (FLOW_AUDITED, "audited");
-const VERDICTS: [(u8, &str); 5] =
-    [(FLOW_FORWARDED, "forwarded"), (FLOW_REFUSED, "refused"), (FLOW_DROPPED, "dropped"), DECIDED, AUDITED];
+const VERDICTS: [(u8, &str); 6] = [
+    (FLOW_FORWARDED, "forwarded"),
+    (FLOW_REFUSED, "refused"),
+    (FLOW_DROPPED, "dropped"),
+    (FLOW_WAITING, "waiting"),
+    DECIDED,
+    AUDITED,
+];
 
 /// The data needed to decode a node's events.
 #[derive(Clone)]
@@ -213,7 +219,7 @@ pub(crate) fn verdicts(list: &str) -> Result<u32, Status> {
         let known = VERDICTS.iter().find(|(_, known)| *known == name);
         let unknown = || {
             Status::invalid_argument(format!(
-                "{name} is not a verdict: forwarded, refused, dropped, audited or decided"
+                "{name} is not a verdict: forwarded, refused, dropped, waiting, audited or decided"
             ))
         };
         bits |= u32::from(known.ok_or_else(unknown)?.0);
@@ -343,7 +349,7 @@ impl Reader {
             }
         }
         let lost = lost_events(kernel);
-        let newly = lost.saturating_sub(std::mem::replace(&mut self.lost, lost));
+        let newly = lost.saturating_sub(std::mem::replace(&mut self.lost, lost)) + self.events.take_lost();
         let mut slots = self.watchers.slots();
         for (watcher, mut batch) in slots.watchers.iter_mut().zip(batches) {
             let Some(watcher) = watcher else { continue };
@@ -478,7 +484,7 @@ mod tests {
 
     #[test]
     fn verdicts_are_named() {
-        assert_eq!(["", "refused,dropped", "decided"].map(|list| verdicts(list).unwrap()), [7, 6, 8]);
+        assert_eq!(["", "refused,dropped", "decided"].map(|list| verdicts(list).unwrap()), [135, 6, 8]);
         assert!(verdicts("allowed").unwrap_err().message().starts_with("allowed is not a verdict"));
     }
 }

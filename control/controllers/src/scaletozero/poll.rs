@@ -98,24 +98,31 @@ impl Poller {
 /// Stops as soon as no workload can be idle.
 pub(super) async fn ask_all(client: &Client, nodes: Vec<ObjectKey>, questions: &[Question]) -> Vec<Answer> {
     let names: Vec<&str> = questions.iter().flatten().map(|(name, _)| name.as_str()).collect();
-    let (body, mut answers) = (serde_json::to_vec(&names).unwrap_or_default(), vec![Answer::Idle; questions.len()]);
+    let body = serde_json::to_vec(&names).unwrap_or_default();
+    // By what clients have sent, and by what backends have received.
+    let mut answers = vec![[Answer::Idle, Answer::Idle]; questions.len()];
     let asked = nodes.into_iter().map(|node: ObjectKey| {
         let report = timeout(NODE_TIMEOUT, ask(client.clone(), node.name.clone(), body.clone()));
         async move { (report.await.ok().flatten(), node.name) }
     });
     let mut reports = futures::stream::iter(asked).buffer_unordered(NODES_AT_ONCE);
-    while answers.contains(&Answer::Idle)
+    while answers.as_flattened().contains(&Answer::Idle)
         && let Some((report, node)) = reports.next().await
     {
         let mut report = report.filter(|all| all.len() == names.len()).into_iter().flatten();
-        for (question, answer) in questions.iter().zip(&mut answers) {
+        for (question, [sent, delivered]) in questions.iter().zip(&mut answers) {
             for (_, sleep) in question {
-                let own = report.next().map_or_else(|| Answer::Silent(node.clone()), |it| evaluate(sleep, it));
-                *answer = own.max(answer.clone());
+                let own = report.next();
+                let add = |answer: &mut Answer, idle_s: fn(Activity) -> u32| {
+                    let own = own.map_or_else(|| Answer::Silent(node.clone()), |it| evaluate(sleep, it, idle_s));
+                    *answer = own.max(answer.clone());
+                };
+                add(sent, |it| it.idle_s);
+                add(delivered, |it| it.delivered_idle_s);
             }
         }
     }
-    answers
+    answers.into_iter().map(|[sent, delivered]| sent.min(delivered)).collect()
 }
 
 async fn ask(client: Client, node: String, body: Vec<u8>) -> Option<Vec<Option<Activity>>> {
@@ -126,9 +133,9 @@ async fn ask(client: Client, node: String, body: Vec<u8>) -> Option<Vec<Option<A
     serde_json::from_slice(&body.to_bytes()).ok()
 }
 
-fn evaluate(sleep: &Sleep, activity: Option<Activity>) -> Answer {
+fn evaluate(sleep: &Sleep, activity: Option<Activity>, idle_s: fn(Activity) -> u32) -> Answer {
     match activity {
-        Some(it) if it.idle_s < sleep.idle_s => Answer::Busy(sleep.idle_s - it.idle_s),
+        Some(it) if idle_s(it) < sleep.idle_s => Answer::Busy(sleep.idle_s - idle_s(it)),
         Some(it) if sleep.phase != Phase::Draining || it.draining_since_s == Some(sleep.since_s) => Answer::Idle,
         _ => Answer::Behind,
     }

@@ -159,3 +159,25 @@ async fn only_a_complete_answer_about_this_drain_counts_as_idle() {
         assert_eq!(answers, [expected]);
     }
 }
+
+#[tokio::test]
+async fn datagrams_count_only_if_a_client_sent_one_and_a_backend_may_have_received_one() {
+    const SENT: &str = r#"[{"idleS": 1, "deliveredIdleS": 9}]"#;
+    const RECEIVED: &str = r#"[{"idleS": 9, "deliveredIdleS": 2}]"#;
+    const QUIET: &str = r#"[{"idleS": 9, "deliveredIdleS": 9}]"#;
+    let sleep = Sleep { idle_s: 9, wake_timeout_s: 60, phase: Awake, since_s: 7 };
+    for (client, backend, expected) in [
+        (SENT, RECEIVED, Answer::Busy(7)),
+        (SENT, QUIET, Answer::Idle),
+        (QUIET, RECEIVED, Answer::Idle),
+        (SENT, r#"[{"idleS": 9}]"#, Answer::Busy(8)),
+    ] {
+        let api = tower::service_fn(move |request: http::Request<Body>| async move {
+            let text = if request.uri().path().contains("/b/") { backend } else { client };
+            Ok::<_, Infallible>(http::Response::new(Body::from(Vec::from(text))))
+        });
+        let nodes = ["a", "b"].map(|name| ObjectKey::new("", name)).into();
+        let answers = ask_all(&kube::Client::new(api, "n"), nodes, &[vec![("n/web".to_owned(), sleep)]]).await;
+        assert_eq!(answers, [expected], "{client} and {backend}");
+    }
+}

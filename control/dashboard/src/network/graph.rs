@@ -63,7 +63,9 @@ impl Link {
 impl Graph {
     pub(crate) fn add(&mut self, flow: Flow, nodes: &NodeNames, now: Instant) {
         self.lost += flow.lost.unwrap_or_default();
-        let Some(ends) = flow.ends(nodes).filter(|_| flow.verdict.is_some()) else { return };
+        let Some(ends) = flow.ends(nodes).filter(|_| flow.verdict.as_deref().is_some_and(|it| it != "waiting")) else {
+            return;
+        };
         let Some(link) = self.touch(ends, now) else { return };
         if flow.is_refused() {
             link.refused += 1;

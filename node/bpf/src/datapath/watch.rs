@@ -17,6 +17,7 @@ impl Datapath {
         for (row, watch) in (0..).zip(watches) {
             maps.maps.watches.put(&row, watch)?;
         }
+        self.reports.lock().watches = *watches;
         let verdicts = watches.iter().fold(0, |all, watch| all | watch.verdicts);
         let mut flags = state.config.flags & !(CONFIG_WATCHED | CONFIG_FOLLOWED);
         if verdicts != 0 {
@@ -37,8 +38,9 @@ impl Datapath {
     /// # Errors
     /// The buffer cannot be mapped.
     pub fn flow_events(&self) -> Result<FlowEvents, Error> {
-        let mut events = FlowEvents { ring: open_ring(&self.pins, &FLOW_EVENTS)? };
+        let mut events = FlowEvents { ring: open_ring(&self.pins, &FLOW_EVENTS)?, reports: self.reports.clone() };
         while events.next_event().is_some() {}
+        events.take_lost();
         Ok(events)
     }
 }

@@ -1,6 +1,8 @@
 //! The use of Services that scale to zero (ADR 353).
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
@@ -9,8 +11,8 @@ use std::time::Duration;
 use netlink_packet_sock_diag::constants::TCP_SYN_SENT;
 use netlink_packet_sock_diag::inet::StateFlags;
 use skep_abi::{
-    CT_ENDED, CT_TICK_BITS, CtKind, CtRow, CtState, LAST_USED, PROTO_TCP, PROTO_UDP, SOCK_ORIGIN, SockOrigin,
-    last_used_row,
+    CT_ENDED, CT_TICK_BITS, CtKind, CtRow, CtState, FLOW_FORWARDED, LAST_USED, PROTO_TCP, PROTO_UDP, RECENT,
+    RECENT_GAP_ROW, RECENT_RATES, REMOTE_PODS, Recent, RecentKey, SOCK_ORIGIN, SockOrigin, last_used_row,
 };
 use skep_netmodel::ServiceSpec;
 use skep_netmodel::sleep::Phase;
@@ -21,6 +23,8 @@ use crate::kernel::clock::now_ns;
 use crate::kernel::mapped::MappedRows;
 use crate::kernel::sock_diag::Query;
 use crate::kernel::stack::in_netns;
+use crate::kernel::table::Table;
+use crate::loader::attach::link_index;
 use crate::{Error, Inspector, WaitingPacket};
 
 /// The states in which a client may still get data. Connected UDP sockets are established too.
@@ -28,6 +32,7 @@ const OPEN: StateFlags =
     StateFlags::SYN_SENT.union(StateFlags::ESTABLISHED).union(StateFlags::FIN_WAIT1).union(StateFlags::FIN_WAIT2);
 /// A SYN that has no answer after one retransmission is taken for one that a policy drops.
 const HANDSHAKE_US: u64 = 2_000_000;
+const DNS_PORT: u16 = 53;
 
 /// The ids of the services that have connections.
 #[derive(Debug, Default)]
@@ -36,6 +41,17 @@ pub struct InUse {
     pub open: HashSet<u32>,
     /// A recent SYN has no answer yet.
     pub connecting: HashSet<u32>,
+    /// A UDP socket of the host is connected to the wait address. [`Deliveries`] lacks its
+    /// datagrams to local pods.
+    pub diverted: HashSet<u32>,
+}
+
+/// When pods last exchanged a datagram that had passed the policies, by the flow history.
+#[derive(Debug)]
+pub struct Deliveries {
+    last_ns: HashMap<IpAddr, u64>,
+    /// The history may lack what is older.
+    complete_since_ns: u64,
 }
 
 impl InUse {
@@ -92,13 +108,47 @@ impl Inspector {
         Ok(self.maps.services.get(&packet.frontend)?.is_some_and(|it| it.service == packet.service && it.makes_wait()))
     }
 
-    /// The services that have a connection through this node, from the calling thread's
-    /// network namespace, those at `pods`, or outside. A connected UDP socket of the host is one,
-    /// because no program sees its datagrams.
+    /// Reads the flow history. Both ends of a flow count, because its entry has the direction of
+    /// the first datagram. A pod's own DNS queries do not.
     ///
     /// # Errors
-    /// The map cannot be read, or the kernel does not list its sockets.
-    pub fn services_in_use(&self, pods: &[PathBuf]) -> Result<InUse, Error> {
+    /// A map cannot be read.
+    pub fn deliveries(&self) -> Result<Deliveries, Error> {
+        let history = Table::<RecentKey, Recent>::new(self.pins.require_map(&RECENT)?, RECENT);
+        let (mut entries, mut last_ns) = (history.dump()?, HashMap::new());
+        entries.sort_unstable_by_key(|(_, recent)| recent.time_ns);
+        for (key, recent) in entries.iter().filter(|(key, _)| key.verdict == FLOW_FORWARDED && key.proto == PROTO_UDP) {
+            last_ns.insert(IpAddr::from(key.dst), recent.time_ns);
+            last_ns.extend((key.port.get() != DNS_PORT).then(|| (IpAddr::from(key.src), recent.time_ns)));
+        }
+        // The kernel evicts entries before the map is full, and only roughly by their age.
+        let evicted_ns =
+            entries.iter().nth_back(history.info()?.max_entries as usize / 2).map_or(0, |(_, it)| it.time_ns);
+        let gap = Table::<u32, u32>::new(self.pins.require_map(&RECENT_RATES)?, RECENT_RATES).get(&RECENT_GAP_ROW)?;
+        let gap_ns = u64::from(gap.unwrap_or(0)).saturating_mul(60_000_000_000);
+        Ok(Deliveries { last_ns, complete_since_ns: evicted_ns.max(gap_ns) })
+    }
+
+    /// For how long this node has certainly delivered no datagram to a backend. Zero unless the
+    /// backend is in a pod network, since no node sees what others receive.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn undelivered(&self, deliveries: &Deliveries, backend: IpAddr) -> Result<Duration, Error> {
+        if self.maps.endpoints.get(&backend.into())?.is_some() {
+            let last_ns = deliveries.last_ns.get(&backend).copied().unwrap_or(0).max(deliveries.complete_since_ns);
+            return Ok(Duration::from_nanos(now_ns().saturating_sub(last_ns)));
+        }
+        Ok(if self.maps.remote_flags(backend.into())? & REMOTE_PODS == 0 { Duration::ZERO } else { Duration::MAX })
+    }
+
+    /// The services that have a connection through this node, from the calling thread's
+    /// network namespace, those at `pods`, or outside. A connected UDP socket of the host is one,
+    /// because no program sees its datagrams. Each pod comes with the name of its host interface.
+    ///
+    /// # Errors
+    /// The map cannot be read, or the sockets of the node or of a connected pod cannot be listed.
+    pub fn services_in_use(&self, pods: &[(PathBuf, String)]) -> Result<InUse, Error> {
         let mut used = InUse::default();
         self.visit_connections(|CtRow { status, .. }, entry, _| {
             let is_open =
@@ -111,9 +161,10 @@ impl Inspector {
         let storage = self.pins.require_map(&SOCK_ORIGIN)?;
         let mut add = |proto| {
             let listed = Query { storage: Some(storage.as_fd()), ..Query::new(proto, OPEN) }.visit(|socket| {
-                if let Some(origin) =
-                    socket.storage::<SockOrigin>().filter(|it| it.backend != it.backend.wait_address())
-                {
+                let Some(origin) = socket.storage::<SockOrigin>() else { return };
+                if origin.backend == origin.backend.wait_address() {
+                    used.diverted.extend((proto == PROTO_UDP).then_some(origin.service));
+                } else {
                     let age_us = || u64::from(((now_ns() / 1_000) as u32).wrapping_sub(origin.row));
                     used.add(origin.service, (socket.0.header.state == TCP_SYN_SENT).then(age_us));
                 }
@@ -122,7 +173,13 @@ impl Inspector {
         };
         add(PROTO_TCP)?;
         add(PROTO_UDP)?;
-        pods.iter().try_for_each(|netns| in_netns(netns, || add(PROTO_TCP)).unwrap_or(Ok(())))?;
+        for (netns, interface) in pods {
+            // A namespace that has ended takes its interface with it.
+            if in_netns(netns, || add(PROTO_TCP)).transpose()?.is_none() && link_index(interface).is_ok() {
+                let error = io::Error::other("cannot enter the network namespace");
+                return Err(error).context(|| format!("list the sockets in {}", netns.display()));
+            }
+        }
         Ok(used)
     }
 }

@@ -8,6 +8,7 @@ use aya::Pod;
 use aya::maps::{Map, MapData, RingBuf};
 use skep_abi::{FlowEvent, Ip, MapSpec, NAME_ENDPOINT, NAME_SERVICE, NameKey};
 
+use crate::datapath::report::Reports;
 use crate::error::Context as _;
 use crate::inspect::stats::port_name;
 use crate::kernel::clock::now_ns;
@@ -18,6 +19,7 @@ use crate::{Error, Inspector};
 /// Reads the events. There must be only one reader.
 pub struct FlowEvents {
     pub(crate) ring: RingBuf<MapData>,
+    pub(crate) reports: Reports,
 }
 
 impl std::fmt::Debug for FlowEvents {
@@ -29,7 +31,12 @@ impl std::fmt::Debug for FlowEvents {
 impl FlowEvents {
     /// The next event, if there is one. Programs do not wake the reader.
     pub fn next_event(&mut self) -> Option<FlowEvent> {
-        next_item(&mut self.ring)
+        self.reports.lock().events.pop_front().or_else(|| next_item(&mut self.ring))
+    }
+
+    /// The daemon's own events that were lost since the last call.
+    pub fn take_lost(&mut self) -> u64 {
+        std::mem::take(&mut self.reports.lock().lost)
     }
 }
 

@@ -52,6 +52,9 @@ pub(crate) static DROP_REASONS: LazyLock<Result<DropReasons, String>> = LazyLock
 
 /// The name of a [`skep_abi::FlowEvent::reason`] on this host; empty if it has none.
 pub fn reason_name(reason: u32) -> &'static str {
+    if reason == crate::datapath::report::REASON_WAKE_DENIED {
+        return "wake_denied";
+    }
     let Some(row) = reason.checked_sub(REASON_KERNEL) else { return skep_abi::reason_name(reason) };
     DROP_REASONS.as_ref().ok().and_then(|reasons| reasons.names.get(&row)).map_or("", String::as_str)
 }

@@ -1,12 +1,15 @@
 //! Tells the controller how long Services have been idle on this node.
 
-use std::sync::PoisonError;
-use std::time::Instant;
+use std::collections::HashMap;
+use std::hash::BuildHasher as _;
+use std::net::IpAddr;
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
 
-use skep_bpf::{Error, InUse, Inspector};
+use skep_bpf::{Deliveries, Error, InUse, Inspector};
 use skep_clock::InstantExt as _;
-use skep_netmodel::ObjectName;
 use skep_netmodel::sleep::{Activity, Phase, Sleep};
+use skep_netmodel::{ObjectName, Protocol, ServiceSpec};
 
 use crate::services::ServiceTables;
 use crate::stale::PodNamespaces;
@@ -14,47 +17,118 @@ use crate::stale::PodNamespaces;
 /// A search for open connections is followed by a pause of this many times its duration.
 const SCAN_PAUSE: u32 = 3;
 
+/// What a node remembers between the controller's requests.
+#[derive(Default)]
+pub(super) struct Scans {
+    /// When open connections may be listed again.
+    next: Option<Instant>,
+    /// The hash of each UDP port's backends, and when it was first seen. Ids are reused, so there
+    /// are at most as many entries as there have been service ports at one time.
+    backends: HashMap<u32, (u64, Instant)>,
+}
+
+/// A Service whose state is in the kernel.
+struct Tracked {
+    sleep: Sleep,
+    /// With their ids.
+    ports: Vec<(u32, Arc<ServiceSpec>)>,
+}
+
 /// The activity of each Service; `None` if the kernel does not track it. Blocks.
 ///
 /// # Errors
-/// A map cannot be read, or the kernel does not list its sockets.
+/// A map cannot be read, or the sockets of the node or of a pod cannot be listed.
 pub(crate) fn observe_activity(
     tables: &ServiceTables,
     services: &[ObjectName],
 ) -> Result<Vec<Option<Activity>>, Error> {
+    let Some(PodNamespaces::Own(pods)) = tables.pods.get() else { return Ok(vec![None; services.len()]) };
     let kernel = tables.datapath().inspect();
     let last_used = kernel.last_used()?;
     let tracked = services.iter().map(|service| find_tracked(tables, &kernel, service));
     let tracked = tracked.collect::<Result<Vec<_>, _>>()?;
-    let idle_s = |ids: &[u32]| ids.iter().map(|id| last_used.idle(*id).as_secs() as u32).min().unwrap_or(0);
-    let mut used = InUse::default();
     // A recent connection keeps a Service awake anyway, and is much cheaper to find.
-    if tracked.iter().flatten().any(|(sleep, ids)| sleep.phase == Phase::Draining || idle_s(ids) >= sleep.idle_s) {
-        let mut next = tables.sleepers.next_scan.lock().unwrap_or_else(PoisonError::into_inner);
-        std::thread::sleep(next.map(|next| next.saturating_duration_since(Instant::now())).unwrap_or_default());
-        let (began, pods) = (Instant::now(), tables.pods.get().map(PodNamespaces::list).unwrap_or_default());
+    let may_be_idle = |one: &Tracked| {
+        let idle_s =
+            one.idle_s(|id, spec| if spec.protocol == Protocol::Udp { Duration::MAX } else { last_used.idle(id) });
+        one.sleep.phase == Phase::Draining || idle_s >= one.sleep.idle_s
+    };
+    let (mut used, mut undelivered) = (InUse::default(), HashMap::new());
+    if tracked.iter().flatten().any(may_be_idle) {
+        let mut scans = tables.sleepers.scans.lock().unwrap_or_else(PoisonError::into_inner);
+        std::thread::sleep(scans.next.map(|next| next.saturating_duration_since(Instant::now())).unwrap_or_default());
+        let pods: Vec<_> = pods.borrow().iter().map(|pod| (pod.netns.clone(), pod.host_ifname.clone())).collect();
+        let (began, ports) = (Instant::now(), tracked.iter().flatten().flat_map(|one| &one.ports));
         used = kernel.services_in_use(&pods)?;
-        *next = Some(Instant::now().plus(began.elapsed().saturating_mul(SCAN_PAUSE)));
-        let ids = tracked.iter().flatten().flat_map(|(_, ids)| ids);
-        ids.filter(|id| used.open.contains(id)).for_each(|id| last_used.touch(*id));
+        ports.clone().filter(|(id, _)| used.open.contains(id)).for_each(|(id, _)| last_used.touch(*id));
+        let mut udp = ports.filter(|(_, spec)| spec.protocol == Protocol::Udp).peekable();
+        if udp.peek().is_some() {
+            let deliveries = kernel.deliveries()?;
+            for (id, spec) in udp {
+                let has_socket = used.open.contains(id) || used.diverted.contains(id);
+                let backends: Vec<_> = spec.backends.iter().filter(|_| !has_socket).map(|it| it.address).collect();
+                let unchanged = scans.unchanged(*id, &backends, began);
+                undelivered.insert(*id, observe_undelivered(&kernel, &deliveries, &backends)?.min(unchanged));
+            }
+        }
+        scans.next = Some(Instant::now().plus(began.elapsed().saturating_mul(SCAN_PAUSE)));
     }
-    let activity = |(sleep, ids): (Sleep, Vec<u32>)| Activity {
-        idle_s: idle_s(&ids),
-        draining_since_s: (sleep.phase == Phase::Draining && !ids.iter().any(|id| used.connecting.contains(id)))
-            .then_some(sleep.since_s),
+    let activity = |one: Tracked| {
+        let is_connecting = one.ports.iter().any(|(id, _)| used.connecting.contains(id));
+        Activity {
+            idle_s: one.idle_s(|id, _| last_used.idle(id)),
+            delivered_idle_s: one.idle_s(|id, spec| match spec.protocol {
+                Protocol::Udp => undelivered.get(&id).copied().unwrap_or_default(),
+                _ => last_used.idle(id),
+            }),
+            draining_since_s: (one.sleep.phase == Phase::Draining && !is_connecting).then_some(one.sleep.since_s),
+        }
     };
     Ok(tracked.into_iter().map(|one| one.map(activity)).collect())
 }
 
-/// A Service's state and the ids of its ports, if the kernel has that state.
-fn find_tracked(
-    tables: &ServiceTables,
-    kernel: &Inspector,
-    service: &ObjectName,
-) -> Result<Option<(Sleep, Vec<u32>)>, Error> {
+impl Tracked {
+    /// The least idle time of its ports.
+    fn idle_s(&self, idle: impl Fn(u32, &ServiceSpec) -> Duration) -> u32 {
+        let least = self.ports.iter().map(|(id, spec)| idle(*id, spec)).min().unwrap_or_default();
+        least.as_secs().try_into().unwrap_or(u32::MAX)
+    }
+}
+
+impl Scans {
+    /// For how long a port has been seen with these backends. What earlier ones got is not known.
+    fn unchanged(&mut self, id: u32, backends: &[IpAddr], now: Instant) -> Duration {
+        let hash = self.backends.hasher().hash_one(backends);
+        let since = self.backends.get(&id).filter(|(former, _)| *former == hash).map_or(now, |(_, since)| *since);
+        self.backends.insert(id, (hash, since));
+        now.saturating_duration_since(since)
+    }
+}
+
+/// Zero without backends.
+fn observe_undelivered(kernel: &Inspector, deliveries: &Deliveries, backends: &[IpAddr]) -> Result<Duration, Error> {
+    let each = backends.iter().map(|backend| kernel.undelivered(deliveries, *backend));
+    Ok(each.collect::<Result<Vec<_>, _>>()?.into_iter().min().unwrap_or_default())
+}
+
+fn find_tracked(tables: &ServiceTables, kernel: &Inspector, service: &ObjectName) -> Result<Option<Tracked>, Error> {
     let specs = tables.specs_of(service);
     let Some(sleep) = specs.first().and_then(|spec| spec.options.sleep) else { return Ok(None) };
     let ids: Option<Vec<u32>> =
         specs.iter().map(|spec| kernel.id_in_phase(spec, sleep.phase)).collect::<Result<_, _>>()?;
-    Ok(ids.map(|ids| (sleep, ids)))
+    Ok(ids.map(|ids| Tracked { sleep, ports: ids.into_iter().zip(specs).collect() }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_backends_start_the_time_again() {
+        let (mut scans, start) = (Scans::default(), Instant::now());
+        let seen = [(0, 1_u8), (5, 1), (6, 2), (9, 2)].map(|(at_s, host)| {
+            scans.unchanged(1, &[[10, 0, 0, host].into()], start.plus(Duration::from_secs(at_s))).as_secs()
+        });
+        assert_eq!(seen, [0, 5, 0, 3]);
+    }
 }

@@ -176,8 +176,8 @@ impl Queue {
         Some(call)
     }
 
-    /// Records the answer to a call. Returns the number of packets that a denial removes.
-    pub(super) fn finish_call(&mut self, call: &Call, is_allowed: Option<bool>, now: Instant) -> usize {
+    /// Records the answer to a call. Returns the packets that a denial removes.
+    pub(super) fn finish_call(&mut self, call: &Call, is_allowed: Option<bool>, now: Instant) -> Vec<Waiter> {
         // Clients take turns, or one that wakes nothing would block those behind it.
         if is_allowed != Some(true)
             && let Some(waiters) = self.senders.get_mut(&call.sender).and_then(|it| it.services.get_mut(&call.id))
@@ -186,11 +186,11 @@ impl Queue {
         }
         if is_allowed != Some(false) {
             self.called.insert(call.id, Some(now.plus(CALL_INTERVAL)));
-            return 0;
+            return Vec::new();
         }
         self.called.remove(&call.id);
         self.denied.insert(call.clone(), now.plus(DENIAL_TTL));
-        self.remove(|waiter| waiter.call == *call).len()
+        self.remove(|waiter| waiter.call == *call)
     }
 
     fn remove(&mut self, is_taken: impl Fn(&Waiter) -> bool) -> Vec<Waiter> {
@@ -260,7 +260,7 @@ mod tests {
         let (mut queue, now) = (Queue::default(), Instant::now());
         (1..3).for_each(|client| add(&mut queue, (Sender::Outside, 1), client, Protocol::Tcp, now).unwrap());
         let first = queue.next_call(now).unwrap();
-        assert_eq!(queue.finish_call(&first, None, now), 0);
+        assert_eq!(queue.finish_call(&first, None, now).len(), 0);
         assert_ne!(queue.next_call(now + CALL_INTERVAL).unwrap().source, first.source);
     }
 
@@ -271,10 +271,10 @@ mod tests {
         let first = queue.next_call(now).unwrap();
         add(&mut queue, (Sender::Outside, 1), 99, Protocol::Tcp, now).unwrap();
         assert_eq!(queue.next_call(now), None);
-        assert_eq!(queue.finish_call(&first, Some(false), now), 1);
+        assert_eq!(queue.finish_call(&first, Some(false), now).len(), 1);
         assert_eq!(add(&mut queue, denied, 0, Protocol::Tcp, now), Err(Outcome::Denied));
         let second = queue.next_call(now).unwrap();
-        assert_eq!((second.sender, queue.finish_call(&second, Some(true), now)), (Sender::Outside, 0));
+        assert_eq!((second.sender, queue.finish_call(&second, Some(true), now).len()), (Sender::Outside, 0));
         assert_eq!(queue.next_call(now), None);
         assert_eq!(queue.next_call(now + CALL_INTERVAL).unwrap().sender, denied.0);
     }

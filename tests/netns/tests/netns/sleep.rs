@@ -157,7 +157,7 @@ fn a_packet_that_has_waited_in_vain_is_refused() {
 #[test]
 fn connections_count_as_use_and_waiting_ones_do_not() {
     let cluster = start(RoutingMode::Native);
-    let (node, pods) = (&cluster.nodes[0], [cluster.pod(0, 0).attachment.netns.clone()]);
+    let (node, pods) = (&cluster.nodes[0], [(cluster.pod(0, 0).attachment.netns.clone(), String::new())]);
     let kernel = node.datapath().inspect();
     let in_use = |id| node.netns.enter(|| kernel.services_in_use(&pods)).unwrap().unwrap().open.contains(&id);
     for (from, to) in clients(&cluster) {
@@ -171,6 +171,41 @@ fn connections_count_as_use_and_waiting_ones_do_not() {
         let (never, call) = (last_used.idle(id), || call_at(from, to).unwrap());
         let _open = if sender == Sender::Outside { call() } else { node.inside(call) };
         assert!(in_use(id) && last_used.idle(id) < never, "{sender:?} to {to}");
+    }
+}
+
+#[test]
+fn a_pod_whose_sockets_cannot_be_listed_is_an_error_while_it_has_an_interface() {
+    let cluster = Cluster::new(&Setup { nodes: 1, pods: 1, ..Setup::default() });
+    let (node, interface) = (&cluster.nodes[0], &cluster.pod(0, 0).attachment.host_ifname);
+    let kernel = node.datapath().inspect();
+    let list = |name: &str| node.netns.enter(|| kernel.services_in_use(&[("/dev/null".into(), name.into())])).unwrap();
+    let error = list(interface).unwrap_err().to_string();
+    assert!(error.contains("list the sockets in /dev/null"), "{error}");
+    list("gone").unwrap();
+}
+
+#[test]
+fn a_datagram_of_any_client_is_a_delivery_at_the_node_of_its_backend() {
+    let cluster = start(RoutingMode::Native);
+    let undelivered = |node: usize, backend: IpAddr| {
+        let kernel = cluster.nodes[node].datapath().inspect();
+        kernel.undelivered(&kernel.deliveries().unwrap(), backend).unwrap()
+    };
+    assert_eq!(undelivered(0, cluster.pod(1, 0).addresses[0]), Duration::MAX);
+    assert_eq!(undelivered(0, cluster.nodes[1].spec.addresses[0]), Duration::ZERO);
+    for (node, (from, to)) in clients(&cluster).into_iter().flat_map(|it| [(0, it), (1, it)]) {
+        let addresses = &cluster.pod(node, 1).addresses;
+        serve(&cluster, Phase::Awake, addresses);
+        let open = || datagrams_at(from, 0, to);
+        let socket = if std::ptr::eq(from, &cluster.outside) { open() } else { cluster.nodes[0].inside(open) };
+        let began = std::time::Instant::now();
+        wait_until(&format!("a delivery through {to} on node {node}"), TIMEOUT, || {
+            socket.send(b"who")?;
+            let waited = began.elapsed();
+            Ok(undelivered(node, addresses[usize::from(to.is_ipv6())]) < waited)
+        })
+        .unwrap();
     }
 }
 
