@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use skep_e2e::{TestCluster, skep};
+use skep_e2e::{TestCluster, TestFleet, skep};
 use skep_testkit::cluster::read;
 
 const KINDS: &str = "\n## Kinds\n";
@@ -30,7 +30,7 @@ fn check_files(directory: &str, check: impl Fn(&Path) -> Result<()>) {
 /// No container starts: a LimitRange gives each a resource request that no node can satisfy.
 #[test]
 fn examples_are_applied_without_warnings() -> Result<()> {
-    let test = TestCluster::in_turn()?;
+    let test = TestFleet::in_turn()?;
     check_files("deploy/examples", |file| {
         let namespace = format!("example-{}", file.file_stem().unwrap().display());
         test.apply(&format!(
@@ -41,7 +41,7 @@ fn examples_are_applied_without_warnings() -> Result<()> {
         test.wait_for(&["serviceaccount/default", "-n", &namespace, "-o=name"], |it| {
             it.trim() == "serviceaccount/default"
         })?;
-        let kubectl = |args: &[&str]| read(test.cluster.kubectl_command(args).args(["-n", &namespace, "-f"]).arg(file));
+        let kubectl = |args: &[&str]| read(test.fleet.kubectl_command(args).args(["-n", &namespace, "-f"]).arg(file));
         let applied = kubectl(&["apply", "--validate=strict", "--warnings-as-errors"]);
         // Cluster-scoped objects must not affect the next example.
         let deleted = kubectl(&["delete", "--ignore-not-found", "--now", "--timeout=60s"]);
