@@ -3,8 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use crate::Tiers;
+use crate::edit::{Edit, differences};
 use crate::spec::{Backend, BackendState, Ejection, ServiceSpec};
 
 /// A new backend's weight rises in this many equal steps.
@@ -19,6 +22,17 @@ pub struct Adjustments {
     starting: BTreeMap<SocketAddr, Duration>,
     /// When the next weight rises.
     due: Option<Duration>,
+    /// As of the last spec for the kernel.
+    applied: Overlay,
+}
+
+/// Adjustments at one instant.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Overlay {
+    /// The earliest first.
+    pub(crate) failed: Vec<(SocketAddr, Ejection)>,
+    /// The step of each backend in slow start, from 1.
+    steps: BTreeMap<SocketAddr, u32>,
 }
 
 impl Adjustments {
@@ -49,6 +63,23 @@ impl Adjustments {
         self.starting.extend(after.difference(&before).map(|backend| (*backend, now)));
     }
 
+    /// As [`Adjustments::follow`], but looks only at the backends that change.
+    pub fn follow_edit(&mut self, edit: &Edit, now: Duration) {
+        let healthy = [&edit.removed, &edit.added].map(|all| {
+            BTreeSet::from_iter(all.iter().filter(|it| it.state <= BackendState::Standby).map(Backend::end))
+        });
+        let [gone, new] = differences(&healthy);
+        self.failed.retain(|(backend, _)| gone.binary_search(backend).is_err());
+        self.starting.retain(|backend, _| gone.binary_search(backend).is_err());
+        self.starting.extend(new.into_iter().map(|backend| (backend, now)));
+    }
+
+    /// Ends all ejections and slow starts.
+    pub fn clear(&mut self) {
+        self.failed.clear();
+        self.starting.clear();
+    }
+
     /// Records that an active backend has failed, or with `None` that it has recovered. It then
     /// begins a slow start.
     pub fn set_failure(&mut self, backend: SocketAddr, failure: Option<Ejection>, now: Duration) {
@@ -67,6 +98,35 @@ impl Adjustments {
     /// The spec for the kernel. Without a backup, at most half of the backends are ejected: those
     /// that failed first. Slow starts that have ended are forgotten.
     pub fn apply(&mut self, spec: &ServiceSpec, now: Duration) -> ServiceSpec {
+        self.advance(spec, now);
+        let mut backends = match &spec.tiers {
+            Some(tiers) => tiers.backends(&self.applied),
+            None => self.applied.adjust(spec, spec.backends.iter()),
+        };
+        backends.sort_unstable();
+        ServiceSpec { backends, ..spec.clone() }
+    }
+
+    /// As [`Adjustments::apply`] for `edit.next`, but looks only at the backends that change or are
+    /// adjusted. Returns the edit of `written`, which is the last result for `edit.former`.
+    pub fn apply_edit(&mut self, edit: &Edit, written: &Arc<ServiceSpec>, now: Duration) -> Edit {
+        let former = self.advance(&edit.next, now);
+        if self.is_empty() && Arc::ptr_eq(written, &edit.former) {
+            return edit.clone();
+        }
+        let ends: BTreeSet<_> = edit.ends().chain(former.ends()).chain(self.applied.ends()).collect();
+        let changed = differences(&match edit.former.tiers.as_deref().zip(edit.next.tiers.as_deref()) {
+            Some((before, after)) => Tiers::compare([(before, &former), (after, &self.applied)], ends),
+            None => [(&edit.former, &former), (&edit.next, &self.applied)].map(|(spec, overlay)| {
+                BTreeSet::from_iter(overlay.adjust(spec, ends.iter().filter_map(|end| spec.backend(*end))))
+            }),
+        });
+        let adjusted = Edit::new(written, changed, edit.next.tiers.clone());
+        if self.is_empty() { Edit { next: Arc::clone(&edit.next), ..adjusted } } else { adjusted }
+    }
+
+    /// Brings the overlay up to date, and returns the former one.
+    fn advance(&mut self, spec: &ServiceSpec, now: Duration) -> Overlay {
         let step = Duration::from_millis(u64::from(spec.options.slow_start_s) * 1_000 / u64::from(SLOW_START_STEPS));
         let steps = |since: &Duration| {
             let passed = now.saturating_sub(*since).as_millis().checked_div(step.as_millis())?;
@@ -74,24 +134,32 @@ impl Adjustments {
         };
         self.starting.retain(|_, since| steps(since).is_some());
         self.due = self.starting.values().filter_map(|since| since.checked_add(step.checked_mul(steps(since)?)?)).min();
-        let weight = |backend: &Backend| {
-            let steps = self.starting.get(&backend.end()).and_then(steps).unwrap_or(SLOW_START_STEPS);
-            (u32::from(backend.weight) * steps).div_ceil(SLOW_START_STEPS) as u16
+        let steps = self.starting.iter().filter_map(|(backend, since)| Some((*backend, steps(since)?))).collect();
+        std::mem::replace(&mut self.applied, Overlay { failed: self.failed.clone(), steps })
+    }
+}
+
+impl Overlay {
+    /// The backends that it may change.
+    pub(crate) fn ends(&self) -> impl Iterator<Item = SocketAddr> {
+        self.failed.iter().map(|(backend, _)| backend).chain(self.steps.keys()).copied()
+    }
+
+    /// A backend's weight, which is lower during its slow start.
+    pub(crate) fn weight(&self, backend: &Backend) -> u16 {
+        let steps = self.steps.get(&backend.end()).copied().unwrap_or(SLOW_START_STEPS);
+        (u32::from(backend.weight) * steps).div_ceil(SLOW_START_STEPS) as u16
+    }
+
+    /// Adjusts some backends of a spec without tiers.
+    fn adjust<'a>(&self, spec: &ServiceSpec, backends: impl Iterator<Item = &'a Backend>) -> Vec<Backend> {
+        let ejected: BTreeMap<_, _> = self.failed.iter().copied().take(spec.healthy().len() / 2).collect();
+        let adjust = |backend: &Backend| match ejected.get(&backend.end()) {
+            _ if backend.state != BackendState::Active => *backend,
+            Some(reason) => Backend { state: BackendState::Ejected(*reason), ..*backend },
+            None => Backend { weight: self.weight(backend), ..*backend },
         };
-        if let Some(tiers) = &spec.tiers {
-            return ServiceSpec { backends: tiers.backends(&self.failed, weight), ..spec.clone() };
-        }
-        let ejected: BTreeMap<_, _> = self.failed.iter().copied().take(spec.active().count() / 2).collect();
-        let mut spec = spec.clone();
-        for backend in spec.backends.iter_mut().filter(|backend| backend.state == BackendState::Active) {
-            if let Some(reason) = ejected.get(&backend.end()) {
-                backend.state = BackendState::Ejected(*reason);
-            } else {
-                backend.weight = weight(backend);
-            }
-        }
-        spec.backends.sort_unstable();
-        spec
+        backends.map(adjust).collect()
     }
 }
 

@@ -38,7 +38,7 @@ pub(crate) struct Area {
 }
 
 /// The areas of a node. It is in none unless it is ready.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Areas {
     pub(crate) node: Option<Area>,
     pub(crate) zone: Option<Area>,

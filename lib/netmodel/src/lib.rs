@@ -23,6 +23,7 @@ mod adjust;
 mod backups;
 mod census;
 mod claims;
+mod edit;
 mod encryption;
 mod host_port;
 mod identity;
@@ -51,14 +52,15 @@ mod workload;
 pub use adjust::Adjustments;
 pub use backups::Backups;
 pub use census::{Census, NodeId};
+pub use edit::Edit;
 pub use encryption::{
     Encryption, Keys, PublicKey, WIREGUARD_DEVICES, WIREGUARD_KEYS, WIREGUARD_POD_RANGES, WIREGUARD_ROTATE,
     WireGuardPeer, WireGuardSpec, plan_wireguard, wireguard_ports,
 };
 pub use host_port::{HostPort, HostPorts};
 pub use identity::{ANY_POD, ANYONE, NODE};
-pub use maglev::{maglev_size, maglev_table};
-pub use model::{Change, Edit, Model, Outcome};
+pub use maglev::{maglev_size, maglev_table, turns_size};
+pub use model::{Change, Model, Outcome};
 pub use name::{ObjectName, PortName};
 pub use node::{NodeSpec, Nodes};
 pub use observed::{Connection, Observed, Owner, dns_server_pod};
@@ -78,7 +80,7 @@ pub use suggest::suggest_policies;
 pub use tiers::{BackendTier, Tiers};
 pub use traffic::NodeIdentity;
 pub use translation::ServiceTranslation;
-pub use turns::turns;
+pub use turns::{gcd, turns};
 pub use workload::workload;
 
 /// The label with a Node's zone.

@@ -38,6 +38,11 @@ pub fn maglev_size(backends: usize) -> u32 {
     SIZES.into_iter().find(enough).unwrap_or(SIZES[SIZES.len() - 1])
 }
 
+/// Slots that give shares as precise as those of [`maglev_size`], for a table without a hash.
+pub fn turns_size(backends: usize) -> u32 {
+    (backends * SLOTS_PER_BACKEND).min(SIZES[SIZES.len() - 1] as usize) as u32
+}
+
 /// The table for sorted backends with their weights. Each slot is an index into the list. `size` is
 /// a result of [`maglev_size`]; with any other, the table is empty.
 pub fn maglev_table(backends: &[SocketAddr], weights: &[u16], size: u32) -> Vec<u16> {

@@ -12,7 +12,6 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-pub use self::edit::Edit;
 use self::edit::Summary;
 use self::tiers::{Surroundings, Tiering};
 use crate::claims::{Claims, HOST_PORT_CREATED_S};
@@ -21,7 +20,7 @@ use crate::service::{Decoded, Port, decode_service, is_own};
 use crate::slice::{Slice, decode_slice, service_of};
 use crate::spec::{Backend, BackendState, Frontend, FrontendAddress, HealthCheck, Scope, ServiceSpec, table_size};
 use crate::traffic::{Hints, Locality, NodeIdentity, Policy};
-use crate::{Cause, ObjectName, PortName, Problem, Quota};
+use crate::{Cause, Edit, ObjectName, PortName, Problem, Quota};
 
 /// Table entries for the Services of one namespace on a node. A frontend, a source range or a
 /// block of a port range counts as 16, and a backend or four table slots as one. Beyond the limit,

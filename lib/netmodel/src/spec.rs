@@ -97,6 +97,14 @@ impl ServiceSpec {
         self.backends.split_at(self.backends.partition_point(|backend| backend.state <= BackendState::Standby)).0
     }
 
+    /// The backend with this address and port, unless it is ejected.
+    pub fn backend(&self, end: SocketAddr) -> Option<&Backend> {
+        [BackendState::Active, BackendState::Standby, BackendState::Terminating].into_iter().find_map(|state| {
+            let key = (state, end.ip(), end.port());
+            self.backends.get(self.backends.binary_search_by_key(&key, |it| (it.state, it.address, it.port)).ok()?)
+        })
+    }
+
     /// The frontends that have the port's range, in one scope.
     pub fn ranges(&self) -> impl Iterator<Item = (&Frontend, IpAddr, PortRange)> {
         self.options.port_range.into_iter().flat_map(move |range| {

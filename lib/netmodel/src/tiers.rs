@@ -1,12 +1,16 @@
 //! Turns a Service's tiers into the states and weights of its backends on one node (ADR 355).
+//! Shares are computed for classes of backends, so most changes leave the others alone (ADR 359).
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use serde::Serialize;
 use skep_balancing::{Prefer, WEIGHT_DEFAULT};
 
+use crate::adjust::Overlay;
 use crate::census::{Area, Areas, NodeId};
+use crate::edit::splice;
 use crate::spec::{Backend, BackendState, Ejection};
 
 /// Demand below this is a rounding error. The unit is the demand of one node.
@@ -30,12 +34,17 @@ pub enum BackendTier {
 /// The input from which the backends of a service port with tiers are computed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tiers {
-    pub(crate) members: Vec<Member>,
+    /// Sorted.
+    members: Vec<Member>,
+    /// The members that share the demand of their node, sorted.
+    by_node: Vec<(NodeId, SocketAddr)>,
+    /// The number of ready members in each class.
+    classes: BTreeMap<Class, usize>,
     /// This node's areas.
-    pub(crate) own: Areas,
+    own: Areas,
     /// The ready nodes of the cluster.
-    pub(crate) nodes: u32,
-    pub(crate) prefer: Option<Prefer>,
+    nodes: u32,
+    prefer: Option<Prefer>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,9 +65,31 @@ pub(crate) enum Rank {
     Backup,
 }
 
-/// An active backend while demand is assigned.
+/// All that the share of a ready backend depends on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Class {
+    rank: Rank,
+    zone: Option<Area>,
+    /// If nodes are preferred: whether it is on this one, and the capacity of its rank on its node.
+    node: Option<(bool, u64)>,
+    capacity: u16,
+}
+
+/// Tiers with a node's ejections and slow starts.
+struct View<'a> {
+    tiers: &'a Tiers,
+    overlay: &'a Overlay,
+    /// The rank that gets connections.
+    serving: Option<Rank>,
+    ejected: BTreeMap<SocketAddr, Ejection>,
+    /// For the classes of that rank. With 0, a class stands by.
+    weights: BTreeMap<Class, u16>,
+}
+
+/// One of the `count` backends of a class while demand is assigned.
 struct Load {
-    areas: Areas,
+    class: Class,
+    count: f64,
     /// Its unassigned capacity.
     spare: f64,
     /// The fraction of this node's connections that it gets.
@@ -94,107 +125,215 @@ impl BackendTier {
 impl Tiers {
     /// The node that a backend's endpoint names.
     pub fn node_of(&self, backend: SocketAddr) -> Option<NodeId> {
-        self.members.iter().find(|member| member.backend.end() == backend).map(|member| member.node)
+        self.member(backend).map(|member| member.node)
     }
 
-    /// The sorted list for the kernel. `failed` has the earliest failure first, and `capacity`
-    /// gives a backend's weight during its slow start.
-    pub(crate) fn backends(
-        &self,
-        failed: &[(SocketAddr, Ejection)],
-        capacity: impl Fn(&Backend) -> u16,
-    ) -> Vec<Backend> {
-        let (serving, ejected) = self.plan_ejections(failed);
-        let mut members = self.members.clone();
-        for Member { backend, rank, .. } in members.iter_mut().filter(|it| it.is_active()) {
-            match ejected.get(&backend.end()) {
-                Some(reason) => backend.state = BackendState::Ejected(*reason),
-                None if Some(*rank) == serving => backend.weight = capacity(backend),
-                None => backend.state = BackendState::Standby,
-            }
-        }
-        // A failed backend that stays in use could otherwise get all connections.
-        if self.prefer.is_some() && ejected.len() == failed.len() {
-            self.weigh(members.iter_mut().filter(|it| it.is_active()).collect());
-        }
-        let mut backends: Vec<Backend> = members.iter().map(|member| member.backend).collect();
+    pub(crate) fn new(mut members: Vec<Member>, own: Areas, nodes: u32, prefer: Option<Prefer>) -> Self {
+        members.sort_unstable();
+        members.shrink_to_fit();
+        let mut tiers = Self { members, by_node: Vec::new(), classes: BTreeMap::new(), own, nodes, prefer };
+        tiers.by_node = tiers.node_keys(&tiers.members);
+        tiers.by_node.sort_unstable();
+        tiers.classes = tiers.recount([Vec::new(), tiers.classify(&tiers.members, |it| Some(it.weight))]);
+        tiers
+    }
+
+    /// These tiers without some members and with others.
+    pub(crate) fn edited(&self, changed: &[Vec<Member>; 2]) -> Self {
+        let by_node = splice(&self.by_node, &changed.each_ref().map(|members| self.node_keys(members)));
+        let mut next = Self { members: splice(&self.members, changed), by_node, classes: BTreeMap::new(), ..*self };
+        let affected = Self::affected([self, &next], changed.iter().flatten().map(|it| it.backend.end()).collect());
+        next.classes = self.recount(affected.map(|members| self.classify(&members, |it| Some(it.weight))));
+        next
+    }
+
+    /// The sorted list for the kernel.
+    pub(crate) fn backends(&self, overlay: &Overlay) -> Vec<Backend> {
+        let mut backends = self.view(overlay).backends(&self.members);
         backends.sort_unstable();
         backends
+    }
+
+    /// The parts of two lists outside of which they are equal, if members and overlays differ only
+    /// at `ends`. These are the whole lists if the weight of a class has changed.
+    pub(crate) fn compare(versions: [(&Self, &Overlay); 2], ends: BTreeSet<SocketAddr>) -> [BTreeSet<Backend>; 2] {
+        let [former, next] = versions.map(|(tiers, overlay)| tiers.view(overlay));
+        let stays = |(class, weight): (&Class, &u16)| next.weights.get(class).is_none_or(|it| it == weight);
+        if former.serving != next.serving || !former.weights.iter().all(stays) {
+            return [former, next].map(|view| BTreeSet::from_iter(view.backends(&view.tiers.members)));
+        }
+        let [before, after] = Self::affected([former.tiers, next.tiers], ends);
+        [former.backends(&before), next.backends(&after)].map(BTreeSet::from_iter)
+    }
+
+    fn member(&self, end: SocketAddr) -> Option<&Member> {
+        self.members.get(self.members.binary_search_by_key(&end, |it| it.backend.end()).ok()?)
+    }
+
+    /// The node whose demand a member gets first.
+    fn home(&self, member: &Member) -> Option<NodeId> {
+        (self.prefer == Some(Prefer::Node) && member.areas.node.is_some()).then_some(member.node)
+    }
+
+    fn node_keys(&self, members: &[Member]) -> Vec<(NodeId, SocketAddr)> {
+        members.iter().filter_map(|it| Some((self.home(it)?, it.backend.end()))).collect()
+    }
+
+    /// The members of each version whose class may depend on those at `ends`.
+    fn affected<const N: usize>(versions: [&Self; N], mut ends: BTreeSet<SocketAddr>) -> [Vec<Member>; N] {
+        let mut nodes = BTreeSet::new();
+        for tiers in versions {
+            nodes.extend(ends.iter().filter_map(|end| tiers.home(tiers.member(*end)?)));
+        }
+        for node in nodes {
+            for Self { by_node, .. } in versions {
+                let rest = &by_node[by_node.partition_point(|it| it.0 < node)..];
+                ends.extend(rest.iter().take_while(|it| it.0 == node).map(|it| it.1));
+            }
+        }
+        versions.map(|tiers| ends.iter().filter_map(|end| tiers.member(*end)).copied().collect())
+    }
+
+    /// The class of each member that is ready and has a capacity. The members of one
+    /// [home](Self::home) must be given together.
+    fn classify(&self, members: &[Member], capacity: impl Fn(&Backend) -> Option<u16>) -> Vec<Option<Class>> {
+        let capacity = |member: &Member| capacity(&member.backend).filter(|_| member.is_active());
+        let mut totals = BTreeMap::<(NodeId, Rank), u64>::new();
+        for member in members.iter().filter(|it| self.home(it).is_some()) {
+            *totals.entry((member.node, member.rank)).or_default() += capacity(member).map_or(0, u64::from);
+        }
+        let class = |it: &Member| {
+            let node = totals.get(&(it.node, it.rank)).map(|total| (it.areas.node == self.own.node, *total));
+            Some(Class { rank: it.rank, zone: it.areas.zone, node, capacity: capacity(it)? })
+        };
+        members.iter().map(class).collect()
+    }
+
+    /// The sizes of the classes after some members have left, and others have joined.
+    fn recount(&self, [left, joined]: [Vec<Option<Class>>; 2]) -> BTreeMap<Class, usize> {
+        let mut classes = self.classes.clone();
+        joined.into_iter().flatten().for_each(|class| *classes.entry(class).or_default() += 1);
+        left.into_iter().flatten().for_each(|class| *classes.entry(class).or_default() -= 1);
+        classes.retain(|_, count| *count > 0);
+        classes
+    }
+
+    fn view<'a>(&'a self, overlay: &'a Overlay) -> View<'a> {
+        let (serving, ejected) = self.plan_ejections(&overlay.failed);
+        let mut view = View { tiers: self, overlay, serving, ejected, weights: BTreeMap::new() };
+        let [adjusted] = Self::affected([self], overlay.ends().collect());
+        let mut classes = self.recount([self.classify(&adjusted, |it| Some(it.weight)), view.classify(&adjusted)]);
+        classes.retain(|class, _| Some(class.rank) == serving);
+        // A failed backend that stays in use could otherwise get all connections.
+        view.weights = match self.prefer.is_some() && view.ejected.len() == overlay.failed.len() {
+            true => self.weigh(&classes),
+            false => classes.into_keys().map(|class| (class, class.capacity)).collect(),
+        };
+        view
     }
 
     /// The rank that gets connections, and the backends to eject. At most half of that rank is
     /// ejected, unless a healthy backup stands behind it.
     fn plan_ejections(&self, failed: &[(SocketAddr, Ejection)]) -> (Option<Rank>, BTreeMap<SocketAddr, Ejection>) {
         let mut ejected: BTreeMap<_, _> = failed.iter().copied().collect();
-        let ready = || self.members.iter().filter(|it| it.is_active());
-        let healthy: BTreeSet<Rank> =
-            ready().filter(|it| !ejected.contains_key(&it.backend.end())).map(|it| it.rank).collect();
-        let serving = healthy.first().copied().or_else(|| ready().map(|it| it.rank).min());
-        if !failed.is_empty() && (serving == Some(Rank::Backup) || !healthy.contains(&Rank::Backup)) {
-            let own: BTreeSet<_> = ready().filter(|it| Some(it.rank) == serving).map(|it| it.backend.end()).collect();
-            for (kept, _) in failed.iter().filter(|(end, _)| own.contains(end)).skip(own.len() / 2) {
-                ejected.remove(kept);
+        let mut ready = BTreeMap::<Rank, usize>::new();
+        self.classes.iter().for_each(|(class, count)| *ready.entry(class.rank).or_default() += *count);
+        let failed = Vec::from_iter(failed.iter().filter_map(|(end, _)| self.member(*end)).filter(|it| it.is_active()));
+        let failed_in = |rank: Rank| failed.iter().filter(move |it| it.rank == rank);
+        let is_healthy = |rank: &Rank| ready.get(rank).is_some_and(|count| *count > failed_in(*rank).count());
+        let serving = ready.keys().copied().find(is_healthy).or_else(|| ready.keys().next().copied());
+        if let Some(rank) = serving.filter(|rank| *rank == Rank::Backup || !is_healthy(&Rank::Backup)) {
+            for kept in failed_in(rank).skip(ready[&rank] / 2) {
+                ejected.remove(&kept.backend.end());
             }
         }
         (serving, ejected)
     }
 
-    /// Replaces capacities by weights. A backend without a share stands by.
-    fn weigh(&self, active: Vec<&mut Member>) {
-        let total: f64 = active.iter().map(|it| f64::from(it.backend.weight)).sum();
+    /// Assigns each node's demand to its own backends if nodes are preferred, then each zone's, and
+    /// the rest to all that have spare capacity. Returns this node's part as weights.
+    fn weigh(&self, classes: &BTreeMap<Class, usize>) -> BTreeMap<Class, u16> {
+        let total: f64 = classes.iter().map(|(class, count)| f64::from(class.capacity) * *count as f64).sum();
         let unit = f64::from(self.nodes) / total;
-        let load = |it: &&mut Member| Load { areas: it.areas, spare: f64::from(it.backend.weight) * unit, share: 0.0 };
-        let mut loads: Vec<Load> = active.iter().map(load).collect();
-        let mut left = 1.0;
-        let mut served = BTreeMap::new();
-        if self.prefer == Some(Prefer::Node) {
-            left = self.fill(&mut loads, |areas| areas.node, left, &mut served);
+        let (mut loads, mut served) = (Vec::new(), BTreeMap::<Option<Area>, f64>::new());
+        for (&class, &count) in classes {
+            let (capacity, count) = (f64::from(class.capacity) * unit, count as f64);
+            let taken = class.node.map_or(0.0, |(_, on_node)| capacity / (on_node as f64 * unit).max(1.0));
+            *served.entry(class.zone).or_default() += taken * count;
+            let share = if matches!(class.node, Some((true, _))) { taken } else { 0.0 };
+            loads.push(Load { class, count, spare: capacity - taken, share });
         }
-        left = self.fill(&mut loads, |areas| areas.zone, left, &mut served);
-        let spare = loads.iter().map(|load| load.spare).sum::<f64>().max(NEGLIGIBLE);
+        self.fill_zones(&mut loads, &served);
+        let left = unassigned(&loads);
+        let spare = loads.iter().map(|load| load.spare * load.count).sum::<f64>().max(NEGLIGIBLE);
         loads.iter_mut().for_each(|load| load.share += left * load.spare / spare);
 
         let largest = loads.iter().map(|load| load.share).fold(NEGLIGIBLE, f64::max);
-        let scale = total.max(loads.len() as f64 * f64::from(WEIGHT_DEFAULT)).min(f64::from(u16::MAX) / largest);
-        for (member, load) in active.into_iter().zip(loads) {
-            match (load.share * scale).round() as u16 {
-                0 => member.backend.state = BackendState::Standby,
-                weight => member.backend.weight = weight,
+        let backends = classes.values().sum::<usize>() as f64;
+        let scale = total.max(backends * f64::from(WEIGHT_DEFAULT)).min(f64::from(u16::MAX) / largest);
+        loads.iter().map(|load| (load.class, (load.share * scale).round() as u16)).collect()
+    }
+
+    /// Assigns each zone's demand, less what is `served` on its nodes, to its own backends, as far
+    /// as they have spare capacity.
+    fn fill_zones(&self, loads: &mut [Load], served: &BTreeMap<Option<Area>, f64>) {
+        let (left, mut spare) = (unassigned(loads), BTreeMap::<Option<Area>, f64>::new());
+        loads.iter().for_each(|load| *spare.entry(load.class.zone).or_default() += load.spare * load.count);
+        for load in loads {
+            let key @ Some(zone) = load.class.zone else { continue };
+            let demand = (f64::from(zone.nodes) - served[&key]).max(NEGLIGIBLE);
+            let taken = load.spare * demand / spare[&key].max(demand);
+            load.spare -= taken;
+            if key == self.own.zone {
+                load.share += left * taken / demand;
             }
         }
     }
+}
 
-    /// Assigns each area's demand to its own backends, as far as they have spare capacity. `left`
-    /// and the result are this node's unassigned demand, and `served` each zone's assigned one.
-    fn fill(
-        &self,
-        loads: &mut [Load],
-        area_of: fn(Areas) -> Option<Area>,
-        left: f64,
-        served: &mut BTreeMap<Option<Area>, f64>,
-    ) -> f64 {
-        let mut spare = BTreeMap::<Option<Area>, f64>::new();
-        loads.iter().for_each(|load| *spare.entry(area_of(load.areas)).or_default() += load.spare);
-        let (before, mut assigned) = (std::mem::take(served), 0.0);
-        for load in loads {
-            let key @ Some(area) = area_of(load.areas) else { continue };
-            let demand = (f64::from(area.nodes) - before.get(&key).copied().unwrap_or(0.0)).max(NEGLIGIBLE);
-            let taken = load.spare * demand / spare.get(&key).map_or(demand, |spare| spare.max(demand));
-            load.spare -= taken;
-            *served.entry(load.areas.zone).or_default() += taken;
-            if key == area_of(self.own) {
-                load.share += left * taken / demand;
-                assigned += left * taken / demand;
+impl View<'_> {
+    fn classify(&self, members: &[Member]) -> Vec<Option<Class>> {
+        self.tiers.classify(members, |it| (!self.ejected.contains_key(&it.end())).then(|| self.overlay.weight(it)))
+    }
+
+    /// Some members with their states and weights for the kernel.
+    fn backends(&self, members: &[Member]) -> Vec<Backend> {
+        let backend = |(member, class): (&Member, Option<Class>)| {
+            let backend = member.backend;
+            match (self.ejected.get(&backend.end()), class.and_then(|class| self.weights.get(&class))) {
+                _ if !member.is_active() => backend,
+                (Some(reason), _) => Backend { state: BackendState::Ejected(*reason), ..backend },
+                (None, None | Some(0)) => Backend { state: BackendState::Standby, ..backend },
+                (None, Some(&weight)) => Backend { weight, ..backend },
             }
-        }
-        left - assigned
+        };
+        members.iter().zip(self.classify(members)).map(backend).collect()
     }
 }
 
 impl Member {
-    pub(crate) fn is_active(&self) -> bool {
+    fn is_active(&self) -> bool {
         self.backend.state == BackendState::Active
     }
+}
+
+/// By address and port first.
+impl Ord for Member {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let rest = |it: &Self| (it.backend, it.rank, it.node, it.areas);
+        self.backend.end().cmp(&other.backend.end()).then_with(|| rest(self).cmp(&rest(other)))
+    }
+}
+
+impl PartialOrd for Member {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+/// The fraction of this node's connections that no backend has yet.
+fn unassigned(loads: &[Load]) -> f64 {
+    1.0 - loads.iter().map(|load| load.share * load.count).sum::<f64>()
 }
 
 #[cfg(test)]

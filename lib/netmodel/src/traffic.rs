@@ -71,6 +71,9 @@ impl Locality {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Hints {
     backends: usize,
+    active: usize,
+    /// The active ones on other nodes.
+    remote: usize,
     missing: [usize; 2],
     matching: [usize; 2],
 }
@@ -81,6 +84,8 @@ impl Hints {
         for (backend, place) in candidates {
             all.backends += 1;
             if backend.state == BackendState::Active {
+                all.active += 1;
+                all.remote += usize::from(!place.local);
                 for (level, hint) in [place.node, place.zone].into_iter().enumerate() {
                     all.missing[level] += usize::from(hint.is_none());
                     all.matching[level] += usize::from(hint == Some(true));
@@ -91,25 +96,43 @@ impl Hints {
     }
 
     /// Replaces some of the backends. Returns `false` if that changes which hints are used, or
-    /// whether the port has any backend.
+    /// whether the port has any backend or any active one.
     pub(crate) fn replace(&mut self, [removed, added]: [Self; 2]) -> bool {
-        let before = (self.level(), self.backends == 0);
+        let before = (self.level(), self.backends == 0, self.has_active());
         self.backends = self.backends + added.backends - removed.backends;
+        self.active = self.active + added.active - removed.active;
+        self.remote = self.remote + added.remote - removed.remote;
         self.missing = [0, 1].map(|level: usize| self.missing[level] + added.missing[level] - removed.missing[level]);
         self.matching =
             [0, 1].map(|level: usize| self.matching[level] + added.matching[level] - removed.matching[level]);
-        before == (self.level(), self.backends == 0)
+        before == (self.level(), self.backends == 0, self.has_active())
     }
 
     /// The candidates that a traffic policy and the hints allow.
     pub(crate) fn select(&self, policy: Policy, candidates: impl Iterator<Item = (Backend, Locality)>) -> Vec<Backend> {
-        let level = self.level();
-        let is_kept = |(backend, place): &(Backend, Locality)| match (policy, level) {
+        candidates.filter(|one| self.selects(policy, one)).map(|(backend, _)| backend).collect()
+    }
+
+    pub(crate) fn selects(&self, policy: Policy, (backend, place): &(Backend, Locality)) -> bool {
+        match (policy, self.level()) {
             (Policy::Local, _) => place.local,
             (_, Some(level)) if backend.state == BackendState::Active => [place.node, place.zone][level] == Some(true),
             _ => true,
-        };
-        candidates.filter(is_kept).map(|(backend, _)| backend).collect()
+        }
+    }
+
+    /// Whether the hints give no backend to other nodes only.
+    pub(crate) fn allow_all(&self) -> bool {
+        self.level().is_none_or(|level| self.matching[level] == self.active)
+    }
+
+    pub(crate) fn has_active(&self) -> bool {
+        self.active > 0
+    }
+
+    /// Whether an active backend is on another node.
+    pub(crate) fn has_remote(&self) -> bool {
+        self.remote > 0
     }
 
     /// Hints are used only if every active backend has them and at least one names this node or

@@ -20,13 +20,15 @@ pub fn turns(weights: &[u16]) -> impl Iterator<Item = u16> {
 
 /// The number of [`turns`] after which they repeat.
 pub(crate) fn cycle(weights: impl Iterator<Item = u16> + Clone) -> u64 {
-    let gcd = |mut a: u16, mut b: u16| {
-        while b != 0 {
-            (a, b) = (b, a % b);
-        }
-        a
-    };
     weights.clone().map(u64::from).sum::<u64>() / u64::from(weights.fold(0, gcd).max(1))
+}
+
+/// The greatest common divisor of two weights.
+pub const fn gcd(mut a: u16, mut b: u16) -> u16 {
+    while b != 0 {
+        (a, b) = (b, a % b);
+    }
+    a
 }
 
 #[cfg(test)]

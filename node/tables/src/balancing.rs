@@ -8,7 +8,7 @@ use skep_abi::{
     SVC_ROUND_ROBIN, SVC_SLEEPS, SVC_SOURCE_HASH, Svc,
 };
 use skep_netmodel::sleep::Phase;
-use skep_netmodel::{Algorithm, BackendState, BackendTier, Ejection, maglev_table, turns};
+use skep_netmodel::{Algorithm, BackendState, BackendTier, Ejection, maglev_table, turns, turns_size};
 
 const ALGORITHMS: [(Algorithm, u32); 4] = [
     (Algorithm::Maglev, SVC_MAGLEV),
@@ -76,6 +76,30 @@ pub(crate) fn table_of(rows: &[Backend], slots: u32, is_hashed: bool) -> Vec<Mag
         true => maglev_table(&backends, &weights, slots),
         false => turns(&weights).take(slots as usize).collect(),
     };
+    table_rows(&table)
+}
+
+/// Whether a table gives the active backends their shares, in any order: exactly, or rounded up if
+/// it is large. An edited table is like that.
+pub(crate) fn has_shares(rows: &[Backend], table: &[MaglevRow], slots: u32) -> bool {
+    let active = rows.iter().filter(|row| row.flags & BACKEND_STATE == 0);
+    let mut shares = Vec::from_iter(active.map(|row| (0_u64, u64::from(row.weight))));
+    for slot in table.iter().flat_map(|row| row.0).take(slots as usize) {
+        let Some((count, _)) = shares.get_mut(usize::from(slot)) else { return false };
+        *count += 1;
+    }
+    let may_round = slots >= turns_size(shares.len()) / 2;
+    // No backend's slots are rounded up less than those of this one.
+    let least = shares.iter().copied().min_by(|a, b| (a.0 * b.1).cmp(&(b.0 * a.1)));
+    let Some((given @ 1.., per @ 1..)) = least else { return false };
+    let fits = |&(count, weight): &(u64, u64)| match may_round {
+        true => count == (weight * given).div_ceil(per),
+        false => count * per == weight * given,
+    };
+    shares.iter().all(fits)
+}
+
+pub(crate) fn table_rows(table: &[u16]) -> Vec<MaglevRow> {
     let rows = table.chunks(MaglevRow::SLOTS).map(|slots| {
         let mut row = MaglevRow::default();
         row.0[..slots.len()].copy_from_slice(slots);

@@ -8,7 +8,7 @@ use skep_abi::{
     SourcePrefix, Svc, SvcKey,
 };
 
-use crate::balancing::{decode_algorithm, table_of};
+use crate::balancing::{decode_algorithm, has_shares, table_of};
 use crate::port_ranges::PortRanges;
 use crate::tables::{Ids, ServiceEntry};
 use crate::{Limits, Range, Tables};
@@ -59,7 +59,10 @@ impl Dump {
     /// Whether the Maglev table of a service fits its backends.
     pub fn is_table_valid(&self, frontend: &Svc) -> bool {
         let (table, is_hashed) = (self.table(frontend), decode_algorithm(frontend).is_hashed());
-        frontend.slots == 0 || (!table.is_empty() && table == table_of(self.list(frontend), frontend.slots, is_hashed))
+        let (list, slots) = (self.list(frontend), frontend.slots);
+        slots == 0
+            || (!is_hashed && has_shares(list, table, slots))
+            || (!table.is_empty() && table == table_of(list, slots, is_hashed))
     }
 }
 

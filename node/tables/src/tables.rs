@@ -1,6 +1,8 @@
 //! The state of the service tables, and plans that change it.
 
+mod copies;
 mod edit;
+mod slots;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -166,7 +168,7 @@ impl Tables {
 
     /// A grace period has passed since the last plan was applied.
     pub fn grace_passed(&mut self) {
-        self.lists.retire_spares(&mut self.ranges);
+        self.lists.retire_spares(&mut self.ranges, &mut self.maglevs);
         self.ranges.grace_passed();
         self.maglevs.grace_passed();
     }

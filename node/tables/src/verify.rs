@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use skep_abi::{SVC_ADDRESS, SvcKey};
 use skep_netmodel::sleep::Phase;
-use skep_netmodel::{Algorithm, Backend, FrontendAddress, Scope, ServiceSpec};
+use skep_netmodel::{Algorithm, Backend, BackendState, FrontendAddress, Scope, ServiceSpec};
 
 use crate::show::Show as _;
 use crate::{Difference, Dump, ServiceRow, decode_services};
@@ -26,7 +26,7 @@ pub fn verify_services<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, hel
             let address = frontend.address.ip().unwrap_or(any);
             let scope = if frontend.scope == Scope::Internal { "internal" } else { "external" };
             let key = format!("{address} {}/{} {scope}", frontend.port, spec.protocol);
-            let list = list(spec.backends.iter().map(|backend| (*backend, "")).collect(), slots);
+            let list = list(spec.backends.iter().map(|backend| (*backend, "")).collect(), spec.options.algorithm);
             let closed = matches!(frontend.address, FrontendAddress::Balancer(_));
             let mut sources: Vec<String> = spec.sources.iter().filter(|_| closed).map(ToString::to_string).collect();
             sources.sort_unstable();
@@ -34,7 +34,7 @@ pub fn verify_services<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, hel
                 "{}{}{}",
                 only_from(&sources),
                 with(spec.options.algorithm, spec.options.sleep.map(|it| it.phase)),
-                by_table(slots, true)
+                by_table(spec.options.algorithm, slots, true)
             );
             wanted.insert(key, format!("{} to [{list}]{rest}", spec.name));
             let wildcard = if frontend.address.is_internal() { SvcKey::address } else { SvcKey::external_address };
@@ -74,10 +74,11 @@ pub fn verify_node_addresses(wanted: &[IpAddr], held: &[IpAddr]) -> Vec<Differen
     missing.chain(stale).collect()
 }
 
-/// Backends with remarks. Without a table, the order of those in one state does not matter.
-fn list(mut backends: Vec<(Backend, &str)>, slots: u32) -> String {
-    if slots == 0 {
-        backends.chunk_by_mut(|a, b| a.0.state == b.0.state).for_each(<[_]>::sort_unstable);
+/// Backends with remarks. Without a hash, it only matters that the active ones come first.
+fn list(mut backends: Vec<(Backend, &str)>, algorithm: Algorithm) -> String {
+    if !algorithm.is_hashed() {
+        let is_active = |backend: Backend| backend.state == BackendState::Active;
+        backends.chunk_by_mut(|a, b| is_active(a.0) == is_active(b.0)).for_each(<[_]>::sort_unstable);
     }
     Vec::from_iter(backends.iter().map(|(backend, remark)| format!("{backend}{remark}"))).join(", ")
 }
@@ -86,9 +87,11 @@ fn only_from(sources: &[String]) -> String {
     if sources.is_empty() { String::new() } else { format!(" only from {}", sources.join(", ")) }
 }
 
-fn by_table(slots: u32, right: bool) -> String {
+fn by_table(algorithm: Algorithm, slots: u32, right: bool) -> String {
     match (slots, right) {
         (0, _) => String::new(),
+        // The size of an edited table depends on its history.
+        (_, true) if !algorithm.is_hashed() => " by weight".to_owned(),
         (slots, true) => format!(" by {slots} slots"),
         (slots, false) => format!(" by {slots} slots of another list"),
     }
@@ -108,13 +111,13 @@ fn row(row: &ServiceRow) -> (String, String) {
             strange,
         )
     });
-    let list = list(backends.collect(), row.maglev_slots);
+    let list = list(backends.collect(), row.algorithm);
     let key = format!("{} {}/{} {}", row.address, row.port, row.protocol, row.scope);
     let rest = format!(
         "{}{}{}",
         only_from(&row.sources),
         with(row.algorithm, row.sleep),
-        by_table(row.maglev_slots, row.maglev_valid)
+        by_table(row.algorithm, row.maglev_slots, row.maglev_valid)
     );
     (key, format!("{} to [{list}]{rest}", row.name))
 }

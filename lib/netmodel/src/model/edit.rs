@@ -6,64 +6,67 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::{Change, Model, Outcome, is_split};
+use crate::adjust::Overlay;
+use crate::edit::{EDITED_BACKENDS_MIN, Edit, differences};
 use crate::service::Port;
 use crate::slice::Slice;
+use crate::tiers::{Member, Tiers};
 use crate::traffic::{Hints, Locality, Policy};
 use crate::{Backend, BackendState, ObjectName, PortName, ServiceSpec};
 
-/// A shorter list costs about as much as one full slice, and is always computed and written whole.
-const EDITED_BACKENDS_MIN: usize = 128;
-
-/// Two versions of a long list without a table, which differ only in some backends.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Edit {
-    /// The spec before.
-    pub former: Arc<ServiceSpec>,
-    /// The spec of a [`Change::Set`].
-    pub next: Arc<ServiceSpec>,
-    /// The backends that only `former` has, sorted. One whose state changes is also in `added`.
-    pub removed: Vec<Backend>,
-    /// The backends that only `next` has, sorted.
-    pub added: Vec<Backend>,
-}
-
-/// A large Service as of its last computation. Only its slices have changed since.
+/// A large Service as of its last computation. Only its and its backup's slices have changed since.
 #[derive(Debug)]
 pub(super) struct Summary {
-    /// The addresses of its endpoints. None is in the slices twice.
+    /// The addresses of its endpoints and its backup's. None is in the slices twice.
     addresses: HashSet<IpAddr>,
-    /// For each port.
-    hints: Vec<Hints>,
-    /// The slices that have changed, as they were. A new one was empty.
-    changed: BTreeMap<String, Slice>,
+    /// For each port, with the number of the backup's backends.
+    hints: Vec<(Hints, usize)>,
+    own: Changed,
+    backup: Changed,
 }
+
+/// The slices that have changed, as they were. A new one was empty.
+type Changed = BTreeMap<String, Arc<Slice>>;
+
+/// Some slices before and after a change.
+type Versions<'a> = [Vec<&'a Slice>; 2];
 
 impl Model {
     /// Records a slice as it was before a change.
     pub(super) fn remember_slice(&mut self, service: &ObjectName, name: &str, former: Slice) {
-        if let Some(summary) = self.summaries.get_mut(service) {
-            summary.changed.entry(name.to_owned()).or_insert(former);
+        if self.summaries.is_empty() {
+            return;
+        }
+        let former = Arc::new(former);
+        for user in self.tiering.backups.users(service).chain([service]) {
+            if let Some(summary) = self.summaries.get_mut(user) {
+                let changed = if user == service { &mut summary.own } else { &mut summary.backup };
+                changed.entry(name.to_owned()).or_insert_with(|| Arc::clone(&former));
+            }
         }
     }
 
     /// The summary of a Service that has just been computed, if its specs can be edited.
     pub(super) fn summarize(&self, service: &ObjectName) -> Option<Summary> {
-        let slices = self.slices.get(service)?.iter().map(|(_, slice)| slice);
+        let own = self.slices.get(service).map(Vec::as_slice).unwrap_or_default();
+        let backup = self.surroundings(service).backup;
+        let slices = own.iter().chain(backup).map(|(_, slice)| slice);
         let len: usize = slices.clone().map(|slice| slice.addresses().len()).sum();
         // The quota does not count endpoints that no port uses.
         if len < EDITED_BACKENDS_MIN || len as u64 > self.quota.size(service) {
             return None;
         }
         let ports = &self.services.get(service)?.ports;
-        let has_table = |port: &Port| port.options.algorithm.is_hashed() || port.options.has_tiers();
-        if !self.specs.contains_key(service) || ports.iter().any(has_table) || slices.clone().any(Slice::has_weights) {
+        if !self.specs.contains_key(service) || ports.iter().any(|port| port.options.algorithm.is_hashed()) {
             return None;
         }
+        let hints = ports.iter().map(|port| {
+            let backups: usize = backup.iter().map(|(_, slice)| slice.backends_len(port)).sum();
+            (Hints::of(own.iter().flat_map(|(_, slice)| slice.backends(port))), backups)
+        });
         let mut addresses = HashSet::with_capacity(len);
-        slices.clone().flat_map(Slice::addresses).all(|address| addresses.insert(address)).then(|| {
-            let hints = ports.iter().map(|port| Hints::of(slices.clone().flat_map(|slice| slice.backends(port))));
-            Summary { addresses, hints: hints.collect(), changed: BTreeMap::new() }
-        })
+        let is_distinct = slices.flat_map(Slice::addresses).all(|address| addresses.insert(address));
+        is_distinct.then(|| Summary { addresses, hints: hints.collect(), own: Changed::new(), backup: Changed::new() })
     }
 
     /// Applies the changed slices to the specs. `None` if that needs the full computation.
@@ -73,8 +76,7 @@ impl Model {
         for (at, edit) in edits {
             specs[at] = Arc::clone(&edit.next);
             outcome.changes.push(Change::Set(Arc::clone(&edit.next)));
-            let is_long = edit.former.backends.len().min(edit.next.backends.len()) >= EDITED_BACKENDS_MIN;
-            outcome.edits.extend(is_long.then_some(edit));
+            outcome.edits.extend(edit.is_long().then_some(edit));
         }
         if let Some(check) = self.health.get_mut(service).filter(|_| local != 0) {
             check.local = check.local.saturating_add_signed(local);
@@ -86,21 +88,23 @@ impl Model {
 
     /// The edits by the index of their spec, and the change in the number of active local backends.
     fn plan_edits(&self, service: &ObjectName, summary: &mut Summary) -> Option<(BTreeMap<usize, Edit>, isize)> {
-        let (decoded, slices) = (self.services.get(service)?, self.slices.get(service)?);
-        let (specs, changed) = (self.specs.get(service)?, std::mem::take(&mut summary.changed));
-        let current = |name| Some(&slices[slices.binary_search_by(|(held, _)| held.cmp(name)).ok()?].1);
-        let versions: [Vec<&Slice>; 2] = [changed.values().collect(), changed.keys().filter_map(current).collect()];
+        let (decoded, specs, around) =
+            (self.services.get(service)?, self.specs.get(service)?, self.surroundings(service));
+        let changed = [&mut summary.own, &mut summary.backup].map(std::mem::take);
+        let own = versions(&changed[0], self.slices.get(service).map(Vec::as_slice).unwrap_or_default());
+        let backup = versions(&changed[1], around.backup);
         let is_refused = self.oversized.contains(service) || self.quota.refusal(service).is_some();
-        if is_refused || !summary.replace_addresses(&versions) || versions[1].iter().any(|it| it.has_weights()) {
+        if is_refused || !summary.replace_addresses(&[0, 1].map(|at: usize| [&own[at][..], &backup[at][..]].concat())) {
             return None;
         }
         let (mut edits, mut local) = (BTreeMap::new(), [BTreeSet::new(), BTreeSet::new()]);
-        for (port, hints) in decoded.ports.iter().zip(&mut summary.hints) {
-            let candidates = versions.each_ref().map(|all| Vec::from_iter(all.iter().flat_map(|it| it.backends(port))));
-            if !hints.replace(candidates.each_ref().map(|all| Hints::of(all.iter().copied()))) {
+        for (port, (hints, backups)) in decoded.ports.iter().zip(&mut summary.hints) {
+            let (own, backup, before) = (candidates(&own, port), candidates(&backup, port), (*hints, *backups));
+            *backups = *backups + backup[1].len() - backup[0].len();
+            if !hints.replace(own.each_ref().map(|all| Hints::of(all.iter().copied()))) {
                 return None;
             }
-            for (local, all) in local.iter_mut().zip(&candidates) {
+            for (local, all) in local.iter_mut().zip(if hints.has_active() { &own } else { &backup }) {
                 let here = all.iter().filter(|(one, place)| one.state == BackendState::Active && place.is_local());
                 local.extend(here.map(|(one, _)| one.address));
             }
@@ -109,7 +113,18 @@ impl Model {
                 let name = PortName { external: is_split && policy == port.external, ..port.name.clone() };
                 // Other Services may have taken all its frontends.
                 let Ok(at) = specs.binary_search_by(|spec| spec.name.cmp(&name)) else { continue };
-                edits.extend(Edit::of(&specs[at], hints, policy, &candidates).map(|edit| (at, edit)));
+                let edit = if let Some(tiers) = &specs[at].tiers {
+                    let ranking = around.ranking(port, policy, hints, *backups);
+                    if ranking != around.ranking(port, policy, &before.0, before.1) {
+                        return None;
+                    }
+                    let members = [0, 1].map(|at: usize| around.members(ranking, hints, &own[at], &backup[at]));
+                    edit_tiers(&specs[at], tiers, &differences(&members.map(BTreeSet::from_iter)))
+                } else {
+                    let parts = own.each_ref().map(|it| BTreeSet::from_iter(hints.select(policy, it.iter().copied())));
+                    (parts[0] != parts[1]).then(|| Edit::new(&specs[at], differences(&parts), None))
+                };
+                edits.extend(edit.map(|edit| (at, edit)));
             }
         }
         Some((edits, local[1].len().cast_signed() - local[0].len().cast_signed()))
@@ -118,7 +133,7 @@ impl Model {
 
 impl Summary {
     /// Returns whether the addresses are still distinct, and enough for a summary.
-    fn replace_addresses(&mut self, [before, after]: &[Vec<&Slice>; 2]) -> bool {
+    fn replace_addresses(&mut self, [before, after]: &Versions<'_>) -> bool {
         for address in before.iter().flat_map(|slice| slice.addresses()) {
             self.addresses.remove(&address);
         }
@@ -128,39 +143,27 @@ impl Summary {
     }
 }
 
-impl Edit {
-    /// `candidates` are those of the changed slices, before and after. `None` if the spec stays.
-    fn of(
-        former: &Arc<ServiceSpec>,
-        hints: &Hints,
-        policy: Policy,
-        candidates: &[Vec<(Backend, Locality)>; 2],
-    ) -> Option<Self> {
-        let [before, after] =
-            candidates.each_ref().map(|it| BTreeSet::from_iter(hints.select(policy, it.iter().copied())));
-        if before == after {
-            return None;
-        }
-        let (mut backends, mut rest) = (Vec::with_capacity(former.backends.len() + after.len()), &former.backends[..]);
-        let (mut removed, mut added) = (Vec::new(), Vec::new());
-        for backend in before.symmetric_difference(&after) {
-            let (lower, higher) = rest.split_at(rest.partition_point(|held| held < backend));
-            backends.extend_from_slice(lower);
-            rest = higher.strip_prefix(&[*backend]).unwrap_or(higher);
-            if rest.len() < higher.len() {
-                removed.push(*backend);
-            } else {
-                added.push(*backend);
-                backends.push(*backend);
-            }
-        }
-        backends.extend_from_slice(rest);
-        let (name, frontends, sources) = (former.name.clone(), former.frontends.clone(), former.sources.clone());
-        // The port had endpoints, and so it still has: see `Hints::replace`.
-        let remote_only = backends.is_empty();
-        let next = ServiceSpec { name, frontends, backends, remote_only, sources, tiers: None, ..**former };
-        Some(Self { former: Arc::clone(former), next: Arc::new(next), removed, added })
+fn versions<'a>(changed: &'a Changed, slices: &'a [(String, Slice)]) -> Versions<'a> {
+    let current = |name: &String| Some(&slices[slices.binary_search_by(|(other, _)| other.cmp(name)).ok()?].1);
+    [changed.values().map(|slice| &**slice).collect(), changed.keys().filter_map(current).collect()]
+}
+
+fn candidates(versions: &Versions<'_>, port: &Port) -> [Vec<(Backend, Locality)>; 2] {
+    versions.each_ref().map(|slices| slices.iter().flat_map(|slice| slice.backends(port)).collect())
+}
+
+/// Removes and adds members. `None` if there are none.
+fn edit_tiers(former: &Arc<ServiceSpec>, tiers: &Tiers, members: &[Vec<Member>; 2]) -> Option<Edit> {
+    let ends = BTreeSet::from_iter(members.iter().flatten().map(|member| member.backend.end()));
+    if ends.is_empty() {
+        return None;
     }
+    let (next, none) = (tiers.edited(members), Overlay::default());
+    let [before, after] = Tiers::compare([(tiers, &none), (&next, &none)], ends.clone());
+    let changed = [(&before, &after), (&after, &before)].map(|(own, other)| {
+        own.iter().filter(|it| ends.contains(&it.end()) || !other.contains(*it)).copied().collect()
+    });
+    Some(Edit::new(former, changed, Some(Arc::new(next))))
 }
 
 #[cfg(test)]

@@ -8,12 +8,13 @@ use k8s_openapi::api::core::v1::Service;
 use skep_balancing::{BACKUP, Prefer};
 
 use super::{Model, Outcome, backends_of, local_backends};
+use crate::adjust::Overlay;
 use crate::backups::{BACKUP_USERS_MAX, Backups};
 use crate::census::{Areas, Census, NodeId};
 use crate::service::Port;
 use crate::slice::Slice;
 use crate::tiers::{BackendTier, Member, Rank, Tiers};
-use crate::traffic::{Locality, Policy};
+use crate::traffic::{Hints, Locality, Policy};
 use crate::{Backend, BackendState, Cause, ObjectName, Problem, Protocol, ServiceSpec};
 
 #[derive(Debug, Default)]
@@ -21,7 +22,7 @@ pub(super) struct Tiering {
     census: Arc<Census>,
     /// The Services that prefer near backends.
     preferring: BTreeSet<ObjectName>,
-    backups: Backups,
+    pub(super) backups: Backups,
 }
 
 /// The inputs of one Service's tiers, besides its own slices.
@@ -30,6 +31,14 @@ pub(super) struct Surroundings<'a> {
     census: &'a Census,
     node: &'a str,
     pub(super) backup: &'a [(String, Slice)],
+}
+
+/// How the endpoints of a spec become members of its tiers. It depends on all of them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Ranking {
+    policy: Policy,
+    has_backup: bool,
+    prefer: Option<Prefer>,
 }
 
 impl Model {
@@ -50,7 +59,9 @@ impl Model {
 
     /// Refreshes the Services that have this backup, after a change of its slices.
     pub(super) fn refresh_backed(&mut self, backup: &ObjectName) -> Outcome {
-        self.refresh_each(self.tiering.backups.users(backup).cloned().collect())
+        let (mut all, users) = (Outcome::default(), Vec::from_iter(self.tiering.backups.users(backup).cloned()));
+        users.iter().for_each(|service| all.extend(self.invalidate(service)));
+        all
     }
 
     pub(super) fn surroundings(&self, service: &ObjectName) -> Surroundings<'_> {
@@ -85,16 +96,36 @@ impl Surroundings<'_> {
         if !spec.options.has_tiers() {
             return;
         }
-        let is_allowed = |(_, place): &&(Backend, Locality)| policy == Policy::Cluster || place.is_local();
-        // A UDP flow keeps any listed backend, so it would never leave a backup that stands by.
-        let can_fail_over = |one| !is_ready(one) || (spec.protocol != Protocol::Udp && is_allowed(&one));
-        let mut backup = if all.iter().all(can_fail_over) { backends_of(port, self.backup) } else { Vec::new() };
+        let (hints, mut backup) = (Hints::of(all.iter().copied()), backends_of(port, self.backup));
         let ends: BTreeSet<_> = all.iter().map(|(backend, _)| backend.end()).collect();
         backup.retain(|(backend, _)| !ends.contains(&backend.end()));
+        let ranking @ Ranking { prefer, has_backup, .. } = self.ranking(port, policy, &hints, backup.len());
+        let (own, nodes) = if prefer.is_some() { (self.own(), self.census.nodes()) } else { (Areas::default(), 0) };
+        let tiers = Tiers::new(self.members(ranking, &hints, all, &backup), own, nodes, prefer);
+        spec.backends = tiers.backends(&Overlay::default());
+        spec.remote_only = spec.backends.is_empty() && (has_backup || !all.is_empty());
+        spec.tiers = Some(Arc::new(tiers));
+    }
 
-        let own = self.census.areas(NodeId::of(self.node));
-        let has_choice = policy == Policy::Cluster && spec.backends.len() == all.len() && own.node.is_some();
-        let prefer = spec.options.prefer.filter(|_| has_choice);
+    /// `hints` count the Service's own backends, and `backups` those of its backup.
+    pub(super) fn ranking(self, port: &Port, policy: Policy, hints: &Hints, backups: usize) -> Ranking {
+        // A UDP flow keeps any listed backend, so it would never leave a backup that stands by.
+        let can_fail_over = port.protocol != Protocol::Udp && (policy == Policy::Cluster || !hints.has_remote());
+        let has_choice = policy == Policy::Cluster && hints.allow_all() && self.own().node.is_some();
+        let has_backup = backups > 0 && (can_fail_over || !hints.has_active());
+        Ranking { policy, has_backup, prefer: port.options.prefer.filter(|_| has_choice) }
+    }
+
+    /// The members for some backends of the Service and of its backup.
+    pub(super) fn members(
+        self,
+        Ranking { policy, has_backup, prefer }: Ranking,
+        hints: &Hints,
+        backends: &[(Backend, Locality)],
+        backup: &[(Backend, Locality)],
+    ) -> Vec<Member> {
+        let is_allowed = |(_, place): &&(Backend, Locality)| policy == Policy::Cluster || place.is_local();
+        let own = self.own();
         let member = |(backend, place): &(Backend, Locality), rank| {
             let areas = prefer.map(|_| self.census.areas(place.id)).unwrap_or_default();
             let tier = match prefer {
@@ -105,16 +136,16 @@ impl Surroundings<'_> {
             };
             Member { backend: Backend { tier: Some(tier), ..*backend }, rank, node: place.id, areas }
         };
-        let ranked = all.iter().filter(is_allowed).filter_map(|one| match spec.backends.binary_search(&one.0) {
-            Ok(_) => Some(member(one, Rank::Selected)),
-            Err(_) => (!backup.is_empty()).then(|| member(one, Rank::HintedAway)),
+        let ranked = backends.iter().filter(is_allowed).filter_map(|one| match hints.selects(policy, one) {
+            true => Some(member(one, Rank::Selected)),
+            false => has_backup.then(|| member(one, Rank::HintedAway)),
         });
-        let members = ranked.chain(backup.iter().filter(is_allowed).map(|one| member(one, Rank::Backup))).collect();
-        let (own, nodes) = if prefer.is_some() { (own, self.census.nodes()) } else { (Areas::default(), 0) };
-        let tiers = Tiers { members, own, nodes, prefer };
-        spec.backends = tiers.backends(&[], |backend| backend.weight);
-        spec.remote_only = spec.backends.is_empty() && !(all.is_empty() && backup.is_empty());
-        spec.tiers = Some(Arc::new(tiers));
+        let backup = backup.iter().filter(|one| has_backup && is_allowed(one));
+        ranked.chain(backup.map(|one| member(one, Rank::Backup))).collect()
+    }
+
+    fn own(self) -> Areas {
+        self.census.areas(NodeId::of(self.node))
     }
 }
 

@@ -6,10 +6,12 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use rand::seq::SliceRandom as _;
-use skep_bpf::{Datapath, Drift, Error, OpenConnections};
+use skep_bpf::{Applied, Datapath, Drift, Error, OpenConnections};
 use skep_clock::InstantExt as _;
 use skep_netmodel::sleep::Activity;
-use skep_netmodel::{Adjustments, BackendState, Census, Change, Ejection, ObjectName, PortName, Protocol, ServiceSpec};
+use skep_netmodel::{
+    Adjustments, BackendState, Census, Change, Edit, Ejection, ObjectName, PortName, Protocol, ServiceSpec,
+};
 use skep_observe::{Difference, Inspector, Verify};
 use tokio::sync::{Notify, watch};
 
@@ -59,26 +61,46 @@ impl Desired {
         self.adjusted.get(&spec.name).map_or(spec, |(_, adjusted)| adjusted)
     }
 
-    /// Records a change of the model. Returns the change for the kernel.
-    fn change(&mut self, change: &Change, now: Duration) -> Change {
+    /// Records a change of the model, of which `edit` may be the description. Returns both for the
+    /// kernel.
+    fn change(&mut self, change: &Change, edit: Option<&Edit>, now: Duration) -> (Change, Option<Edit>) {
         let Change::Set(spec) = change else {
             self.specs.remove(change.name());
             self.adjusted.remove(change.name());
-            return change.clone();
+            return (change.clone(), None);
         };
-        let former = self.specs.insert(spec.name.clone(), Arc::clone(spec));
-        self.adjust(spec, now, |adjustments| former.iter().for_each(|former| adjustments.follow(former, spec, now)))
+        let Some(former) = self.specs.insert(spec.name.clone(), Arc::clone(spec)) else {
+            return (change.clone(), None);
+        };
+        let edit = edit.filter(|edit| Arc::ptr_eq(&edit.former, &former) && Arc::ptr_eq(&edit.next, spec));
+        self.adjust(spec, edit, now, |adjustments| match edit {
+            Some(edit) => adjustments.follow_edit(edit, now),
+            None => adjustments.follow(&former, spec, now),
+        })
     }
 
-    /// Changes the adjustments of a spec of the model. Returns the change for the kernel.
-    fn adjust(&mut self, spec: &Arc<ServiceSpec>, now: Duration, change: impl FnOnce(&mut Adjustments)) -> Change {
-        let mut adjustments = self.adjusted.remove(&spec.name).map(|(held, _)| held).unwrap_or_default();
+    /// Changes the adjustments of a spec of the model. Returns the change for the kernel, and its
+    /// edit if the spec has one.
+    fn adjust(
+        &mut self,
+        spec: &Arc<ServiceSpec>,
+        edit: Option<&Edit>,
+        now: Duration,
+        change: impl FnOnce(&mut Adjustments),
+    ) -> (Change, Option<Edit>) {
+        let (adjustments, former) = self.adjusted.remove(&spec.name).unzip();
+        let mut adjustments = adjustments.unwrap_or_default();
         change(&mut adjustments);
-        let written = if adjustments.is_empty() { Arc::clone(spec) } else { Arc::new(adjustments.apply(spec, now)) };
+        let edit = edit.map(|edit| adjustments.apply_edit(edit, former.as_ref().unwrap_or(&edit.former), now));
+        let written = match &edit {
+            Some(edit) => Arc::clone(&edit.next),
+            None if adjustments.is_empty() => Arc::clone(spec),
+            None => Arc::new(adjustments.apply(spec, now)),
+        };
         if !adjustments.is_empty() {
             self.adjusted.insert(spec.name.clone(), (adjustments, Arc::clone(&written)));
         }
-        Change::Set(written)
+        (Change::Set(written), edit)
     }
 
     /// The model's specs of a Service.
@@ -95,10 +117,7 @@ impl Desired {
 }
 
 fn may_eject(spec: &ServiceSpec, backend: SocketAddr) -> bool {
-    let is_ready = [BackendState::Active, BackendState::Standby].into_iter().any(|state| {
-        let key = (state, backend.ip(), backend.port());
-        spec.backends.binary_search_by_key(&key, |one| (one.state, one.address, one.port)).is_ok()
-    });
+    let is_ready = spec.backend(backend).is_some_and(|it| it.state != BackendState::Terminating);
     is_ready && spec.healthy().len() > 1 && spec.protocol == Protocol::Tcp && !spec.options.keeps_outliers
 }
 
@@ -152,7 +171,7 @@ impl ServiceTables {
                 for spec in specs {
                     desired.specs.extend(former.specs.remove_entry(&spec.name));
                     desired.adjusted.extend(former.adjusted.remove_entry(&spec.name));
-                    desired.change(&Change::Set(Arc::clone(spec)), now);
+                    desired.change(&Change::Set(Arc::clone(spec)), None, now);
                 }
                 self.datapath.sync_services(desired.written().map(AsRef::as_ref))?
             }
@@ -160,8 +179,8 @@ impl ServiceTables {
                 if self.foreign_pods {
                     self.datapath.change_foreign_pods(local)?;
                 }
-                let changes: Vec<Change> = changes.iter().map(|change| desired.change(change, now)).collect();
-                self.datapath.edit_services(&changes, edits)?
+                let edits: BTreeMap<_, _> = edits.iter().map(|edit| (&edit.next.name, edit)).collect();
+                self.write(changes.iter().map(|change| desired.change(change, edits.get(change.name()).copied(), now)))?
             }
         };
         self.gone.notify_one();
@@ -216,7 +235,7 @@ impl ServiceTables {
 
     /// Ends all ejections and slow starts.
     pub(crate) fn clear_adjustments(&self) {
-        self.adjust(|desired, _| desired.adjusted(|_| true), |adjustments, _| *adjustments = Adjustments::default());
+        self.adjust(|desired, _| desired.adjusted(|_| true), |adjustments, _| adjustments.clear());
     }
 
     fn adjust(
@@ -227,14 +246,19 @@ impl ServiceTables {
         let (mut desired, now) = (self.desired(), self.created.elapsed());
         let Some(desired) = &mut *desired else { return };
         let specs = select(desired, now);
-        let changes: Vec<Change> =
-            specs.iter().map(|spec| desired.adjust(spec, now, |held| change(held, now))).collect();
-        if !changes.is_empty()
-            && let Err(error) = self.datapath.apply_services(&changes)
+        let changes =
+            specs.iter().map(|spec| desired.adjust(spec, Edit::unchanged(spec).as_ref(), now, |it| change(it, now)));
+        if !specs.is_empty()
+            && let Err(error) = self.write(changes)
         {
             let error = format!("{:#}", anyhow::Error::new(error));
             tracing::error!(error, "failed to write ejections and slow starts; run skep net verify --repair");
         }
+    }
+
+    fn write(&self, changes: impl Iterator<Item = (Change, Option<Edit>)>) -> Result<Applied, Error> {
+        let (changes, edits): (Vec<_>, Vec<_>) = changes.unzip();
+        self.datapath.edit_services(&changes, &Vec::from_iter(edits.into_iter().flatten()))
     }
 
     /// The ports of a Service, as the model has them.

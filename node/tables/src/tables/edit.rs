@@ -2,18 +2,18 @@
 //!
 //! The list alternates between copies. An edit writes the rows that an unused copy lacks, and then
 //! points the frontends at it. A removed row is filled with the last one, so rows are not sorted.
+//! The table of a weighted list has copies of its own.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
-use skep_abi::{BACKEND_STATE, BACKENDS, Backend, Be16, Ip, Svc};
-use skep_netmodel::{Change, Edit, ServiceSpec};
+use skep_abi::{BACKEND_STATE, BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, Svc};
+use skep_netmodel::{BackendState, Change, Edit, ServiceSpec};
 
+use super::copies::Copies;
+use super::slots::{Scale, Slots, Weights};
 use super::{encode_row, is_swept};
 use crate::{Full, Plan, Range, Ranges, Tables};
-
-/// Unused copies of a list. One is enough unless several edits fall into one grace period.
-const SPARES_MAX: usize = 3;
 
 /// The lists that are being edited, by name. Their `ServiceEntry::rows` are empty meanwhile.
 #[derive(Debug, Default)]
@@ -31,18 +31,18 @@ struct List {
     /// The number of active rows, which come first.
     active: usize,
     positions: HashMap<(Ip, Be16), usize>,
-    /// The oldest first.
-    spares: VecDeque<Spare>,
+    copies: Copies,
+    weights: Weights,
+    slots: Slots,
 }
 
-/// A retired range whose content is known.
-#[derive(Debug)]
-struct Spare {
-    range: Range,
-    /// The number of the edit that retired it.
-    since: u64,
-    /// The positions at which it differs from the list. `None` for all.
-    stale: Option<BTreeSet<usize>>,
+/// The table of a list after an edit.
+struct NextTable {
+    weights: Weights,
+    /// `None` if there is no table.
+    scale: Option<Scale>,
+    /// Whether it is made by editing the present table.
+    is_edited: bool,
 }
 
 impl Tables {
@@ -62,18 +62,17 @@ impl Tables {
                 continue;
             }
             let name = edit.next.name.to_string();
-            match self.lists.by_name.get_mut(&name).filter(|list| list.spec.as_ptr() == Arc::as_ptr(&edit.former)) {
-                Some(list) => {
-                    list.ensure_spare(edit.next.backends.len() as u32, settled, &mut self.ranges, self.limits.rows)?;
+            match self.prepare_edit(&name, edit, settled)? {
+                Some(table) => {
                     last.remove(&edit.next.name);
-                    continued.push((name, edit));
+                    continued.push((name, edit, table));
                 }
                 None => begun.push((name, &edit.next)),
             }
         }
         let mut plan = self.plan_changes(&Vec::from_iter(last.into_values().cloned()))?;
         begun.into_iter().for_each(|(name, spec)| self.begin_edits(name, spec));
-        continued.into_iter().for_each(|(name, edit)| self.edit(&name, edit, &mut plan));
+        continued.into_iter().for_each(|(name, edit, table)| self.edit(&name, edit, table, &mut plan));
         Ok(plan)
     }
 
@@ -84,45 +83,73 @@ impl Tables {
 
     /// Prepares a service for a plan that replaces its whole list.
     pub(super) fn end_edits(&mut self, name: &str) {
-        if let Some(list) = self.lists.by_name.remove(name)
+        if let Some(mut list) = self.lists.by_name.remove(name)
             && let Some(entry) = self.services.get_mut(name)
         {
             entry.rows = list.rows.into();
-            list.spares.into_iter().for_each(|spare| self.ranges.retire(spare.range));
+            list.copies.retire(&mut self.ranges);
+            list.slots.copies.retire(&mut self.maglevs);
         }
     }
 
     fn begin_edits(&mut self, name: String, spec: &Arc<ServiceSpec>) {
-        let Some(entry) = self.services.get_mut(&name).filter(|entry| entry.slots == 0) else { return };
+        let Some(entry) = self.services.get_mut(&name).filter(|entry| !entry.is_hashed) else { return };
         let rows = std::mem::take(&mut entry.rows).to_vec();
         let (active, positions) = (rows.partition_point(is_active), rows.iter().map(key).zip(0..).collect());
-        let list = List { spec: Arc::downgrade(spec), rows, active, positions, spares: VecDeque::new() };
+        let mut list = List { spec: Arc::downgrade(spec), rows, active, positions, ..List::default() };
+        spec.active().for_each(|backend| *list.weights.entry(backend.weight).or_default() += 1);
         self.lists.by_name.insert(name, list);
     }
 
-    fn edit(&mut self, name: &str, edit: &Edit, plan: &mut Plan) {
+    /// Allocates the copies that an edit needs. `None` if the list must be written whole.
+    fn prepare_edit(&mut self, name: &str, edit: &Edit, settled: u64) -> Result<Option<NextTable>, Full> {
+        let list = self.lists.by_name.get_mut(name).filter(|list| list.spec.as_ptr() == Arc::as_ptr(&edit.former));
+        let Some((table, list)) = list.and_then(|list| Some((list.plan_table(edit)?, list))) else { return Ok(None) };
+        let ensure = |copies: &mut Copies, len: u32, ranges: &mut Ranges, map: &'static str, capacity: u32| {
+            let ensured = copies.ensure(len, settled, ranges);
+            ensured.map_err(|short| Full { map, capacity, needed: capacity - ranges.free_rows() + short })
+        };
+        ensure(&mut list.copies, edit.next.backends.len() as u32, &mut self.ranges, BACKENDS.name, self.limits.rows)?;
+        if let Some(scale) = table.scale {
+            let len = scale.total(&table.weights).div_ceil(MaglevRow::SLOTS as u64) as u32;
+            ensure(&mut list.slots.copies, len, &mut self.maglevs, MAGLEV.name, self.limits.maglev)?;
+        }
+        Ok(Some(table))
+    }
+
+    fn edit(&mut self, name: &str, edit: &Edit, table: NextTable, plan: &mut Plan) {
         let both = self.lists.by_name.get_mut(name).zip(self.services.get_mut(name));
         let (list, entry) = both.expect("only a plan for the service ends its edits");
         let encode = |backend| encode_row(&edit.next, entry.id, backend);
         self.lists.edits += 1;
-        list.spares.push_back(Spare { range: entry.range, since: self.lists.edits, stale: Some(BTreeSet::new()) });
+        list.copies.push(entry.range, self.lists.edits);
+        list.slots.copies.push(entry.maglev, self.lists.edits);
+        if !table.is_edited {
+            list.slots.clear();
+        }
         edit.removed.iter().map(encode).for_each(|row| list.remove(&row));
         edit.added.iter().map(encode).for_each(|row| list.add(row));
-        list.spec = Arc::downgrade(&edit.next);
+        list.rows.shrink_to(4 * list.rows.len());
+        list.positions.shrink_to(4 * list.rows.len());
+        (list.spec, list.weights) = (Arc::downgrade(&edit.next), table.weights);
         let gone = edit.removed.iter().map(encode).filter(|row| !list.positions.contains_key(&key(row)));
         let swept = gone.filter(|row| is_swept(row, edit.next.options.reset));
         plan.removed_backends.extend(swept.map(|row| entry.as_removed(&row)));
 
-        let Spare { range, stale, .. } = list.spares.pop_front().expect("the list has a spare");
-        let row = |&at: &usize| (range.base + at as u32, Arc::<[Backend]>::from([list.rows[at]]));
-        match stale {
-            Some(stale) => plan.rows.extend(stale.range(..list.rows.len()).map(row)),
-            None => plan.rows.push((range.base, list.rows[..].into())),
-        }
+        let (range, stale) = list.copies.pop(list.rows.len());
+        plan.rows
+            .extend(stale.into_iter().map(|at| (range.base + at.start as u32, Arc::<[Backend]>::from(&list.rows[at]))));
         entry.range = range;
+        match table.scale {
+            Some(_) if table.is_edited => {}
+            Some(scale) => list.slots.fill(scale, &list.rows[..list.active]),
+            None => list.slots.copies.retire(&mut self.maglevs),
+        }
+        (entry.maglev, entry.slots) = table.scale.map_or((Range::default(), 0), |_| list.slots.plan_copy(plan));
+        let (maglev, slots) = if list.weights.len() > 1 { (entry.maglev.base, entry.slots) } else { (0, 0) };
         let (active, terminating) = (list.active as u32, (list.rows.len() - list.active) as u32);
         for (key, frontend) in &mut entry.frontends {
-            *frontend = Svc { base: range.base, active, terminating, ..*frontend };
+            *frontend = Svc { base: range.base, active, terminating, maglev, slots, ..*frontend };
             plan.frontends.push((*key, *frontend));
         }
     }
@@ -130,37 +157,44 @@ impl Tables {
 
 impl Lists {
     pub(super) fn spare_rows(&self) -> u32 {
-        self.by_name.values().flat_map(|list| &list.spares).map(|spare| spare.range.len).sum()
+        self.by_name.values().map(|list| list.copies.rows() + list.slots.copies.rows()).sum()
     }
 
-    pub(super) fn retire_spares(&mut self, ranges: &mut Ranges) {
-        self.by_name.values_mut().flat_map(|list| list.spares.drain(..)).for_each(|spare| ranges.retire(spare.range));
+    pub(super) fn retire_spares(&mut self, ranges: &mut Ranges, maglevs: &mut Ranges) {
+        for list in self.by_name.values_mut() {
+            list.copies.retire(ranges);
+            list.slots.copies.retire(maglevs);
+        }
     }
 }
 
 impl List {
-    /// Makes the first spare one that no program reads, with room for `len` rows.
-    fn ensure_spare(&mut self, len: u32, settled: u64, ranges: &mut Ranges, capacity: u32) -> Result<(), Full> {
-        // The quota does not count rows that a list no longer needs.
-        while let Some(unfit) = self.spares.pop_front_if(|spare| !(len..=len + len / 4).contains(&spare.range.len)) {
-            ranges.retire(unfit.range);
+    /// `None` if the list needs a table, and has more rows than a slot can name.
+    fn plan_table(&self, edit: &Edit) -> Option<NextTable> {
+        let [removed, added] = [&edit.removed, &edit.added]
+            .map(|all| Vec::from_iter(all.iter().filter(|it| it.state == BackendState::Active).map(|it| it.weight)));
+        let (mut weights, options, len) = (self.weights.clone(), &edit.next.options, edit.next.backends.len());
+        added.iter().for_each(|weight| *weights.entry(*weight).or_default() += 1);
+        removed.iter().for_each(|weight| *weights.entry(*weight).or_default() -= 1);
+        weights.retain(|_, count| *count > 0);
+        // Equal weights need no table. It is kept if the next backend may well need it again.
+        let is_kept = self.slots.scale.is_some() && (options.slow_start_s > 0 || options.prefer.is_some());
+        if weights.is_empty() || (weights.len() == 1 && !is_kept) {
+            return Some(NextTable { weights, scale: None, is_edited: false });
         }
-        if self.spares.front().is_some_and(|spare| spare.since <= settled) {
-            return Ok(());
-        }
-        self.spares.drain(self.spares.len().min(SPARES_MAX - 1)..).for_each(|spare| ranges.retire(spare.range));
-        self.rows.shrink_to(2 * len as usize);
-        self.positions.shrink_to(2 * len as usize);
-        let len = len + len / 8;
-        let full = Full { map: BACKENDS.name, capacity, needed: capacity - ranges.free_rows() + len };
-        self.spares.push_front(Spare { range: ranges.allocate(len).ok_or(full)?, since: 0, stale: None });
-        Ok(())
+        let scale = Scale::choose(self.slots.scale, &weights, u16::try_from(len).ok()?.into());
+        // Each removal also moves another backend, which may be the heaviest.
+        let heaviest = self.weights.keys().next_back().map_or(0, |weight| u64::from(scale.slots(*weight)));
+        let changed: u64 = removed.iter().chain(&added).map(|weight| u64::from(scale.slots(*weight))).sum();
+        let is_cheaper = changed + heaviest * removed.len() as u64 <= scale.total(&weights);
+        Some(NextTable { weights, scale: Some(scale), is_edited: is_cheaper && self.slots.scale == Some(scale) })
     }
 
     fn remove(&mut self, row: &Backend) {
         let Some(mut hole) = self.positions.remove(&key(row)) else { return };
         if hole < self.active {
             self.active -= 1;
+            self.slots.remove(hole, self.active);
             hole = self.fill(hole, self.active);
         }
         self.fill(hole, self.rows.len() - 1);
@@ -172,6 +206,7 @@ impl List {
         self.rows.push(row);
         if is_active(&row) {
             hole = self.fill(hole, self.active);
+            self.slots.add(hole, row.weight);
             self.active += 1;
         }
         self.put(hole, row);
@@ -188,9 +223,7 @@ impl List {
     fn put(&mut self, at: usize, row: Backend) {
         self.rows[at] = row;
         self.positions.insert(key(&row), at);
-        for stale in self.spares.iter_mut().filter_map(|spare| spare.stale.as_mut()) {
-            stale.insert(at);
-        }
+        self.copies.touch(at);
     }
 }
 
