@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs the packages on three clean Debian 12 machines in namespaces, two with systemd and one without, by the commands in
-# docs/getting-started/install.md and docs/guides/operations/configuration.md. Then it upgrades them under load, boots one again, uninstalls, and looks for remains.
+# the documentation. Then it upgrades them under load, boots one again, uninstalls, and looks for remains.
 # As root, after `./x demo` or `./x test` has made the images. The host does not change. It takes some minutes, and
 # 6 GB in TMPDIR, of which a tenth must stay free.
 #

@@ -125,7 +125,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         // Roll back even if the terminal is gone.
         let _ = writeln!(std::io::stderr(), "skep: {}", crate::describe(error));
         roll_back(&machine, args)
-            .context("rollback also failed; see docs/guides/operations/configuration.md, \"Rolling back\"")?;
+            .context("rollback also failed; see docs/guides/operations/upgrades.md, \"Rolling back\"")?;
         outcome = Err(anyhow::anyhow!("upgrade failed; rolled back to the old binary ({from})"));
     }
     if let Some((kubeconfig, node)) = drained {

@@ -1,0 +1,2 @@
+server:
+  tls-san: [cluster.example]    # the name of your load balancer

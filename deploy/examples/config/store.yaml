@@ -1,0 +1,2 @@
+server:
+  store-quota-mib: 8192
