@@ -118,6 +118,13 @@ pub(crate) fn soak(run: &Run) -> Result<()> {
         node.exceed_domain_limit(round)?;
         census.check(run)?;
     }
+    // The first Service that scales to zero adds the wait device, which stays.
+    node.sleep_and_wake()?;
+    let census = Census::take(run)?;
+    for _ in 1..TIMES {
+        node.sleep_and_wake()?;
+        census.check(run)?;
+    }
     for (mut connection, route) in idle.into_iter().zip(&routes) {
         match connection.request(run) {
             Ok(()) => run.tally().connections += 1,

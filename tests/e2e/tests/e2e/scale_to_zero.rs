@@ -8,12 +8,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::Value;
-use skep_e2e::TestFleet;
+use serde_json::{Value, json};
+use skep_e2e::{Lines, TestFleet};
 use skep_testkit::fleet::Options;
+use skep_testkit::wait_until;
 
 use crate::fleet::echo;
-use crate::services::script;
+use crate::services::{script, shell};
 
 const EXAMPLE: &str = include_str!("../../../../deploy/examples/scale-to-zero.yaml");
 
@@ -21,6 +22,38 @@ const EXAMPLE: &str = include_str!("../../../../deploy/examples/scale-to-zero.ya
 const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web}, spec: \
     {podSelector: {matchLabels: {tier: web}}, \
     ingress: [{from: [{podSelector: {matchLabels: {reader: 'yes'}}}], ports: [{port: http}]}]}}";
+
+/// Policies that each keep one client from the pods: 0 is a pod, and 2 is its node.
+const DENIALS: [(usize, &str, &str); 4] = [
+    (0, "networking.k8s.io/v1 NetworkPolicy", "podSelector: {}, policyTypes: [Egress]"),
+    (
+        0,
+        "policy.networking.k8s.io/v1alpha2 ClusterNetworkPolicy",
+        "tier: Admin, priority: 1, subject: {pods: {podSelector: {matchLabels: {tier: web}}}}, \
+        ingress: [{action: Deny, from: [{namespaces: {}}]}]",
+    ),
+    (2, "networking.k8s.io/v1 NetworkPolicy", "podSelector: {}"),
+    (
+        2,
+        "skep.io/v1alpha1 NodeNetworkPolicy",
+        "tier: Admin, priority: 1, subject: {nodes: {}}, \
+        egress: [{action: Deny, to: [{pods: {podSelector: {matchLabels: {tier: web}}}}]}]",
+    ),
+];
+
+const GATEWAY: &str = "
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: wiki}
+spec: {gatewayClassName: skep, addresses: [{value: 203.0.113.9}], listeners: [{name: http, port: 80, protocol: HTTP}]}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: wiki}
+spec: {parentRefs: [{name: wiki}], rules: [{backendRefs: [{name: wiki, port: 80}]}]}
+";
+
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A cluster with the pods `client-0` and `client-1` on its two nodes.
 struct Stage(TestFleet);
@@ -61,6 +94,25 @@ impl Stage {
         self.kubectl("wait --for=condition=Asleep service/wiki --timeout=60s").map(drop)
     }
 
+    /// Changes whenever the workload is scaled.
+    fn generation(&self) -> Result<String> {
+        self.kubectl("get deployment wiki -o jsonpath={.metadata.generation}")
+    }
+
+    /// Restricts the workload to one node.
+    fn pin(&self, node: usize) -> Result<String> {
+        let pod = json!({"nodeSelector": {"kubernetes.io/hostname": self.0.fleet.nodes()[node]}});
+        self.kubectl(&format!("patch deployment wiki -p {}", json!({"spec": {"template": {"spec": pod}}})))
+    }
+
+    /// Puts the policy `test` in force. `kind` begins with the API version.
+    fn enforce(&self, kind: &str, spec: &str) -> Result<()> {
+        let (version, kind) = kind.split_once(' ').context("no version")?;
+        self.0.apply(&format!("apiVersion: {version}\nkind: {kind}\nmetadata: {{name: test}}\nspec: {{{spec}}}"))?;
+        // This waits for all earlier changes too.
+        self.0.fleet.skep(&["net", "wait", "service", "default/wiki"]).map(drop)
+    }
+
     fn wait_for_event(&self, reason: &str) -> Result<String> {
         self.0.wait_for(&["events", "--field-selector", &format!("reason={reason}")], |text| text.contains(reason))
     }
@@ -76,10 +128,9 @@ fn a_connection_wakes_a_service_unless_a_policy_denies_it() -> Result<()> {
     only_who_may_scale_may_change_it(&stage)?;
     stage.wait_asleep()?;
 
-    let generation = || stage.kubectl("get deployment wiki -o jsonpath={.metadata.generation}");
-    let before = generation()?;
+    let before = stage.generation()?;
     assert_eq!(stage.run(0, &format!("timeout 2 busybox wget -q -O - http://{ip}/"))?, "");
-    assert_eq!(generation()?, before);
+    assert_eq!(stage.generation()?, before);
     let (answer, own) = (stage.get(1, &ip)?, stage.kubectl("get pod client-1 -o jsonpath={.status.podIP}")?);
     assert!(answer["client"].to_string().contains(&own), "{answer}");
     stage.kubectl("delete networkpolicy web")?;
@@ -108,6 +159,70 @@ fn a_connection_wakes_a_service_unless_a_policy_denies_it() -> Result<()> {
     stage.0.wait_for(&["service", "wiki", "-o", "jsonpath={.status.conditions}"], str::is_empty)?;
     assert_eq!(stage.kubectl("get deployment wiki -o jsonpath={.spec.replicas}")?, "2");
     Ok(())
+}
+
+#[test]
+fn a_connection_that_any_kind_of_policy_denies_is_reported_and_wakes_nothing() -> Result<()> {
+    let stage = Stage::new(TestFleet::in_turn()?)?;
+    let (ip, fleet) = (stage.add("wiki")?, &stage.0.fleet);
+    let nodes = fleet.nodes();
+    stage.0.apply(GATEWAY)?;
+    stage.wait_asleep()?;
+    let before = stage.generation()?;
+    for (client, kind, spec) in DENIALS {
+        stage.enforce(kind, spec)?;
+        let flows = Lines::of(fleet.on_node(&nodes[0], "skep")?.args(["net", "flows", "--service", "default/wiki"]))?;
+        wait_until(&format!("a denial by {spec}"), TIMEOUT, || {
+            stage.run(client, &format!("timeout 0.9 busybox wget -q -O - http://{ip}/"))?;
+            Ok(flows.any(|line| line.contains("wake_denied")))
+        })?;
+        assert_eq!(stage.generation()?, before, "{spec}");
+        stage.kubectl("delete networkpolicy,clusternetworkpolicy,nodenetworkpolicy test --ignore-not-found")?;
+    }
+    let history = fleet.net(&nodes[0], &["flows", "--since", "10m", "--verdict", "waiting"])?;
+    assert!(history.contains("default/wiki"), "{history}");
+
+    // The proxies connect from their nodes' addresses.
+    let block = |node: &String| anyhow::Ok(json!({"ipBlock": {"cidr": format!("{}/32", fleet.address(node)?)}}));
+    let blocks = nodes.iter().map(block).collect::<Result<Value>>()?;
+    stage.enforce(
+        DENIALS[2].1,
+        &format!("podSelector: {{matchLabels: {{app: wiki}}}}, ingress: [{{from: {blocks}}}]"),
+    )?;
+    stage.kubectl("wait --for=condition=Programmed gateway/wiki --timeout=60s")?;
+    wait_until("the Gateway", TIMEOUT, || Ok(stage.run(0, ": </dev/tcp/203.0.113.9/80 && echo open")? == "open"))?;
+    stage.get(0, "203.0.113.9")?;
+
+    // No policy keeps a node from its own pods.
+    stage.wait_asleep()?;
+    stage.pin(0)?;
+    stage.enforce(DENIALS[2].1, DENIALS[2].2)?;
+    stage.get(2, &ip).map(drop)
+}
+
+#[test]
+fn datagrams_keep_a_service_awake_unless_a_policy_drops_them() -> Result<()> {
+    let stage = Stage::new(TestFleet::in_turn()?)?;
+    let ip = stage.add("wiki")?;
+    stage.wait_asleep()?;
+    stage.pin(1)?;
+    // Nothing answers at this port.
+    stage.kubectl(r#"patch service wiki -p {"spec":{"ports":[{"name":"log","port":514,"protocol":"UDP"}]}}"#)?;
+    stage.kubectl("annotate --overwrite service wiki service.skep.io/idle-seconds=3")?;
+    let send = format!("while :; do echo >/dev/udp/{ip}/514; sleep 0.2; done 2>/dev/null");
+    let mut sender = shell(&stage.0, &stage.0.fleet.nodes()[0], Some("client-0"))?;
+    let _sender = Lines::of(sender.args(["-c", &send]))?;
+    let condition = "jsonpath={.status.conditions[?(@.type=='Asleep')]}";
+    let awake = stage.0.wait_for(&["service", "wiki", "-o", condition], |text| text.contains("Awake"))?;
+
+    // Another Service sleeps after three times the idle time.
+    stage.0.apply(
+        &EXAMPLE.replace("wiki", "clock").replace("\"60\"", "\"9\"").replace("[serve]", "[serve, --drain-ms=0]"),
+    )?;
+    stage.kubectl("wait --for=condition=Asleep service/clock --timeout=60s")?;
+    assert_eq!(stage.kubectl(&format!("get service wiki -o {condition}"))?, awake);
+    stage.0.apply(POLICY)?;
+    stage.wait_asleep()
 }
 
 fn only_who_may_scale_may_change_it(stage: &Stage) -> Result<()> {
@@ -142,7 +257,25 @@ fn restarts_lose_no_state_and_a_silent_node_counts_as_busy() -> Result<()> {
     assert_eq!(stage.get(0, &ip)?["pod"], first["pod"]);
     stage.0.fleet.start_node(&node, &[])?;
     stage.wait_asleep()?;
-    stage.get(1, &ip).map(drop)
+    connections_wait_across_a_restart(&mut stage, &ip)
+}
+
+/// One SYN is in the daemon when that is killed, and one arrives while none runs.
+fn connections_wait_across_a_restart(stage: &mut Stage, ip: &str) -> Result<()> {
+    let nodes = stage.0.fleet.nodes();
+    stage.kubectl(&format!("cordon {}", nodes[0]))?;
+    let connect = |stage: &Stage, pod| {
+        Lines::of(shell(&stage.0, &nodes[1], pod)?.args(["-c", &format!("exec busybox wget -qO- http://{ip}/name")]))
+    };
+    let before = connect(stage, Some("client-1"))?;
+    stage.0.wait_for(&["pods", "-l", "app=wiki"], |text| text.contains("Pending"))?;
+    stage.0.fleet.kill_node(&nodes[1])?;
+    let during = connect(stage, None)?;
+    wait_until("the host's SYN", TIMEOUT, || Ok(stage.run(3, "ss -nt state syn-sent")?.contains("169.254.2.1")))?;
+    stage.0.fleet.start_node(&nodes[1], &[])?;
+    stage.kubectl(&format!("uncordon {}", nodes[0]))?;
+    let is_answered = |client: &Lines| client.any(|line| line.starts_with("wiki-"));
+    [before, during].iter().try_for_each(|client| wait_until("the response", TIMEOUT, || Ok(is_answered(client))))
 }
 
 /// Also prints the time from a pod's readiness, as a watch sees it, to its first response.

@@ -22,7 +22,13 @@ const SOON: Duration = Duration::from_secs(50);
 /// Runs a shell script in a pod's or a node's network namespace. Returns its output, or nothing if
 /// it fails.
 pub(crate) fn script(test: &TestFleet, node: &str, pod: Option<&str>, script: &str) -> Result<String> {
-    let mut command = match pod {
+    let output = shell(test, node, pod)?.args(["-c", script]).output()?;
+    Ok(if output.status.success() { String::from_utf8(output.stdout)?.trim().to_owned() } else { String::new() })
+}
+
+/// Bash on a node, or in the network namespace of one of its pods.
+pub(crate) fn shell(test: &TestFleet, node: &str, pod: Option<&str>) -> Result<std::process::Command> {
+    Ok(match pod {
         None => test.fleet.on_node(node, "bash")?,
         Some(pod) => {
             let leases = fs::read(test.fleet.node_dir(node).join("cni/leases.json"))?;
@@ -34,9 +40,7 @@ pub(crate) fn script(test: &TestFleet, node: &str, pod: Option<&str>, script: &s
             command.args([&format!("--net={netns}"), "bash"]);
             command
         }
-    };
-    let output = command.args(["-c", script]).output()?;
-    Ok(if output.status.success() { String::from_utf8(output.stdout)?.trim().to_owned() } else { String::new() })
+    })
 }
 
 fn over_http(host: &str, port: u16) -> String {

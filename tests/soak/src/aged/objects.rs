@@ -92,6 +92,21 @@ pub(super) fn announced() -> Vec<Value> {
     services.chain([pool(), object("skep.io/v1alpha1", "L2Announcement", "all", json!({}))]).collect()
 }
 
+/// A Deployment without pods, and the Service that wakes it. Policies deny its UDP port.
+pub(super) fn sleeper(node: &str) -> [Value; 3] {
+    let labels = json!({"app": "churn"});
+    let template = json!({"metadata": {"labels": labels}, "spec": pod("", node)["spec"]});
+    let mut spec = json!({"replicas": 0, "selector": {"matchLabels": labels}, "template": template});
+    spec["template"]["spec"]["containers"][0]["readinessProbe"] =
+        json!({"tcpSocket": {"port": PORT}, "periodSeconds": 1});
+    let mut service = service("sleeper", "ClusterIP", "TCP", 1..3);
+    service["spec"]["selector"] = labels;
+    service["spec"]["ports"][1]["protocol"] = json!("UDP");
+    service["metadata"]["annotations"] =
+        json!({"service.skep.io/idle-seconds": "1", "service.skep.io/scale-target": "deployment/sleeper"});
+    [policy(&[json!({"ports": [{"port": PORT}]})]), object("apps/v1", "Deployment", "sleeper", spec), service]
+}
+
 pub(super) fn egress_address() -> Value {
     object("skep.io/v1alpha1", "EgressAddress", "churn", json!({"addresses": ["198.18.0.40"], "namespaces": ["churn"]}))
 }

@@ -11,10 +11,10 @@ use skep_bpf::Wrapping;
 use skep_testkit::Netns;
 
 use super::Node;
-use super::objects::PORTS;
+use super::objects::{PORTS, sleeper};
 use super::outside::OUTSIDE;
 use crate::connections::hooked;
-use crate::workload::PORT;
+use crate::workload::{PORT, apply, kubectl};
 
 /// More than a map that evicts has entries.
 const FLOWS: u8 = 100;
@@ -27,6 +27,24 @@ const ANSWER_CACHE_LEN: u32 = 4_096;
 const DNS: &str = "10.96.0.10:53";
 
 impl Node<'_> {
+    /// Floods a sleeping Service with denied datagrams, wakes it, and lets it sleep again.
+    pub(super) fn sleep_and_wake(&self) -> Result<()> {
+        let call = |line: &str| kubectl(self.run, &Vec::from_iter(line.split(' ').chain(["--namespace=churn"])));
+        let wait = |what: &str| self.run.eventually(what, || call(&format!("wait --timeout=20s --for={what}")));
+        apply(self.run, &sleeper(self.name))?;
+        wait("condition=Asleep service/sleeper")?;
+        let ip: IpAddr = call("get service sleeper -o jsonpath={.spec.clusterIP}")?.parse()?;
+        let (client, before) = (self.pod("echo-1")?, self.drops("wait_full")?);
+        self.observe("waiting packets", || {
+            send(&client, Ipv4Addr::UNSPECIFIED, std::iter::repeat_n(SocketAddr::new(ip, 2), 1_000), 1_000)?;
+            Ok(self.drops("wait_full")? > before)
+        })?;
+        client.enter(|| TcpStream::connect_timeout(&SocketAddr::new(ip, 1), Duration::from_mins(1)))??;
+        wait("condition=Asleep service/sleeper")?;
+        self.delete("deployments,services,networkpolicies")?;
+        wait("delete pods --all").map(drop)
+    }
+
     /// Fills the maps with an entry for each Service, backend or rule. Connections must still work.
     pub(super) fn fill_stats(&self) -> Result<()> {
         let targets = self.run.eventually("the Services' backends", || {
