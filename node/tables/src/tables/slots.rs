@@ -37,7 +37,7 @@ pub(super) struct Slots {
 }
 
 impl Scale {
-    /// The scale for a list of `len` rows. Another one needs a new table, so `former` stays if it can.
+    /// The scale for a list of `len` rows. `former` stays if it can, as a change needs a new table.
     pub(super) fn choose(former: Option<Self>, weights: &Weights, len: usize) -> Self {
         let size = u64::from(turns_size(len));
         let total: u64 = weights.iter().map(|(weight, count)| u64::from(*weight) * count).sum();
