@@ -7,7 +7,7 @@ use crate::testing::{config, profile_with};
 #[test]
 fn the_example_of_the_documentation_is_valid() {
     let page = include_str!("../../../../docs/guides/workloads/scheduling.md");
-    let (example, _) = page.split_once("```yaml\n").unwrap().1.split_once("```").unwrap();
+    let (example, _) = page.rsplit_once("```yaml\n").unwrap().1.split_once("```").unwrap();
     let profiles = Profile::all(&Config::parse(example).unwrap(), &default_plugins(), &Handle::default()).unwrap();
     assert_eq!(Vec::from_iter(profiles.iter().map(|one| &one.scheduler_name)), ["default-scheduler", "packer"]);
 }

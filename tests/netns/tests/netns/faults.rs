@@ -1,5 +1,5 @@
 //! Broken nodes: `verify` and `explain` find each fault, and `verify --repair` fixes it. The guide
-//! `docs/tutorials/debug-a-connection.md` shows the commands' output.
+//! `docs/guides/troubleshooting/verify.md` shows the commands' output.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
@@ -15,7 +15,10 @@ use skep_netns::{
     service, write_element,
 };
 
-const GUIDE: &str = include_str!("../../../../docs/tutorials/debug-a-connection.md");
+const GUIDE: &str = concat!(
+    include_str!("../../../../docs/guides/troubleshooting/verify.md"),
+    include_str!("../../../../docs/tutorials/debug-a-connection.md")
+);
 
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 
@@ -231,7 +234,7 @@ fn a_service_without_backends_and_one_with_the_wrong_port() {
         assert_eq!(stage.verify(), Vec::<String>::new());
         let answer = stage.explain();
         assert!(answer.steps.iter().any(|step| step.decision == decision), "{answer:#?}");
-        guide_has(decision);
+        guide_has(decision.trim_start_matches("Service test/web "));
         call_tcp(&stage.world.pods[0].netns, SocketAddrV4::new(VIP, 80)).unwrap_err();
     }
 }
