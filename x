@@ -70,7 +70,7 @@ check_host() {
     case " $* " in
     *" --help "* | *" -h "*) ;;
     " demo "* | " up "* | " cluster up "* | " cluster --name"*" up "* | " conformance "* | " soak "* | \
-        " bench dispatch "* | " fuzz objects "* | " fuzz packets "*) check_resources; check_node "$@" ;;
+        " bench dispatch "* | " bench all "* | " fuzz objects "* | " fuzz packets "*) check_resources; check_node "$@" ;;
     " test"*" -p "* | " test"*" --package"*) check_resources ;;
     # Without root, the tests that need a node are skipped.
     " test "*) check_resources; [ "$(id -u)" != 0 ] || check_node "$@" ;;

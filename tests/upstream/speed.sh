@@ -1,10 +1,10 @@
 #!/bin/bash
-# Runs `skep bench cluster` with kube-proxy, with its smallest minSyncPeriod, and after Skep has taken over. Prints a table of medians.
+# Runs `skep bench cluster` with kube-proxy, with its smallest minSyncPeriod, and after Skep has taken over.
 #
-# usage: speed.sh NAME DIR SERVICES [FLAG…]    a new cluster of cluster.sh with kube-proxy; the flags are for skep bench cluster
+# usage: speed.sh NAME DIR SKEP [FLAG…]    a new cluster of cluster.sh with kube-proxy; the flags are for skep bench cluster
 # A run that already has a report in DIR is not repeated.
 set -euo pipefail
-name=$1 out=$(realpath -m "$2") flags=(--services "${@:3}")
+name=$1 out=$(realpath -m "$2") PATH=$(dirname "$(realpath "$3")"):$PATH flags=("${@:4}")
 cd "$(dirname "$0")/../.."
 export KUBECONFIG=/var/lib/skep/$name/admin.kubeconfig
 . tests/upstream/docs.sh
@@ -34,25 +34,3 @@ measure() {
 measure kube-proxy sync_period 0s
 measure kube-proxy-1ns sync_period 1ns
 measure skep take_over
-
-python3 - "$out"/{kube-proxy,kube-proxy-1ns,skep}/results.json <<'END'
-import json, statistics, sys
-
-runs = [json.load(open(path))["rows"] for path in sys.argv[1:]]
-print("\n| | kube-proxy | with `minSyncPeriod: 1ns` | Skep | Skep over each |\n|---|---|---|---|---|")
-for title, *key in [
-    ("A changed endpoint answers", "service", "changed_endpoint", None),
-    ("`connect()`, same node", "service", "connect_p50", "same-node"),
-    ("The same without a Service", "direct", "connect_p50", "same-node"),
-    ("`connect()`, other node", "service", "connect_p50", "other-node"),
-    ("The same without a Service", "direct", "connect_p50", "other-node"),
-    ("The daemon's RSS", "service", "proxy_rss", None),
-    ("Its container's working set", "service", "proxy_working_set", None),
-]:
-    rows = [row for run in runs for row in run if [row["subject"], row["metric"], row["settings"].get("path")] == key]
-    if len(rows) != len(runs):
-        sys.exit(f"not each run has one measurement of {key[1]}")
-    medians = [statistics.median(row["samples"]) for row in rows]
-    ratios = ", ".join(f"{medians[-1] / other:.3f}" for other in medians[:-1])
-    print("|", " | ".join([title, *(f"{it:,.1f} {rows[0]['unit']}" for it in medians), ratios]), "|")
-END

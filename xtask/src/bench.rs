@@ -1,182 +1,166 @@
-//! `./x bench NAME`: runs a benchmark, and prints a table and a report. No test depends on it.
+//! `./x bench`: builds Skep, fetches a benchmark's peer, and starts the lab or the driver in
+//! `tests/bench`. Nothing is measured here.
 
-mod api;
-mod balancing;
-mod boot;
-mod churn;
-mod conntrack;
-mod dns;
-mod example;
-mod ingress;
-mod inspect;
-mod node;
-mod pods;
-mod scale;
-mod scheduler;
-mod smoke;
-mod store;
-mod sync;
-mod workloads;
+mod catalog;
+pub(crate) mod page;
+mod record;
 
-use std::ffi::OsString;
-use std::path::PathBuf;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use clap::ValueEnum;
-use clap::builder::PossibleValue;
-use skep_benchmark::{Results, table, write_report};
+use clap::builder::{PossibleValue, PossibleValuesParser};
 
+use self::catalog::{BENCHMARKS, Benchmark};
+use crate::arch::Arch;
 use crate::build::{self, Profile};
 use crate::shell::{self, say};
+use crate::{debian, image, kubectl, paths, upstream};
 
-/// Run a benchmark, and print medians with confidence intervals. See `docs/development/benchmarks.md` for how
-/// to read them, and `skep bench compare` to compare two runs.
+const ALL: &str = "all";
+const DRIVER: &str = "skep-bench";
+
 #[derive(clap::Args)]
 #[command(after_help = "\
 Examples:
-  ./x bench pods --out /tmp/pods
-  ./x bench dispatch --quick        for its flags, see `skep bench dispatch --help`
-  ./x bench ingress --quick         for its flags, see `./x bench ingress --built -- --help`
-  ./x bench scheduler --peer kube-scheduler --sizes 1000:10000        see docs/guides/workloads/scheduling.md")]
+  ./x bench store --out /tmp/store
+  ./x bench scheduler --dev --sizes 100:1000
+  ./x bench all --binaries /tmp/release api store")]
 pub(crate) struct Args {
     /// The benchmark to run.
-    name: Name,
-    /// Write results.json, report.html and the plots into this directory.
+    #[arg(value_parser = PossibleValuesParser::new(names()))]
+    name: String,
+    /// The directory for results.json and the report [default: a new one in the cache].
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// Measure the development build instead of the release build, which is slow to compile.
+    /// Use the development build instead of the release build, which is slow to compile.
     #[arg(long)]
     dev: bool,
-    /// Measure the existing binary without rebuilding it.
-    #[arg(long)]
-    built: bool,
-    /// The upstream binary to compare with, in alternating runs: kube-apiserver for `api`,
-    /// kube-scheduler for `scheduler`, kubelet for `node`, an earlier `skep` for `scale` and
-    /// `boot`, kube-proxy for `balancing`, any proxy that takes LISTEN_ADDR BACKEND_ADDR for
-    /// `ingress`.
+    /// Measure the skep, skep-lab and skep-echo in this directory instead of building them.
+    /// skep-bench is built unless it is there too.
+    #[arg(long, value_name = "DIR")]
+    binaries: Option<PathBuf>,
+    /// Compare with this kube-apiserver, kube-scheduler, kubelet, kube-proxy or etcd instead of a
+    /// downloaded one.
     #[arg(long, value_name = "BINARY")]
     peer: Option<PathBuf>,
-    /// The etcd binary: for the peer of `api`, or to replace Debian's in `store`.
-    #[arg(long)]
-    etcd: Option<PathBuf>,
-    /// Extra arguments for `dispatch`, `ingress`, `scale` and `scheduler`.
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
-    rest: Vec<OsString>,
+    /// The benchmark's own flags. For `all`, the benchmarks to run [default: all].
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    rest: Vec<String>,
 }
 
-/// The benchmarks. Each help text is also the title of the report.
-#[derive(Clone, Copy, ValueEnum)]
-enum Name {
-    /// Service load balancing with up to 100,000 Services, compared with kube-proxy's rules.
-    Dispatch,
-    /// The algorithms with a slow backend, and a dead node compared with kube-proxy.
-    Balancing,
-    /// Cluster and pod startup time, and the overhead of a Service.
-    Smoke,
-    /// Time from a start after a power cut until a Service answers, compared with an earlier
-    /// release.
-    Boot,
-    /// Pod-to-pod traffic, compared with plain veths and a bridge with iptables, and policy
-    /// overhead.
-    Pods,
-    /// Traffic disruption during 200 Service changes per second.
-    Churn,
-    /// A pod's new flows per second to the outside, also with a full table, compared with
-    /// netfilter.
-    Conntrack,
-    /// Time and memory to program 10,000 and 40,000 Services into the kernel.
-    Sync,
-    /// Latency of `skep net` and the dashboard in a large cluster, and the overhead of Service
-    /// stats and flow events.
-    Inspect,
-    /// DNS lookups of Services, compared with dnsmasq and unbound.
-    Dns,
-    /// The ingress proxy, compared with nginx and HAProxy, and the time until a route changes.
-    Ingress,
-    /// Pod creation rate of controllers, compared with a client that creates the same pods.
-    Workloads,
-    /// API server throughput and memory, compared with its own store or with kube-apiserver.
-    Api,
-    /// Instructions of the API server for a get, a create and a bind. Needs valgrind.
-    Instructions,
-    /// Pod startup time and idle overhead, compared with bare CRI calls and the upstream kubelet.
-    Node,
-    /// Scheduling throughput on thousands of nodes, compared with kube-scheduler.
-    Scheduler,
-    /// A server with up to 5,000 simulated nodes and a real one, compared with an earlier release.
-    Scale,
-    /// Store throughput and memory with one and three members, compared with etcd.
-    Store,
+fn names() -> impl Iterator<Item = PossibleValue> {
+    let all = PossibleValue::new(ALL).help("Those that have no results of this build in docs/results");
+    BENCHMARKS.iter().map(|it| PossibleValue::new(it.name).help(it.title)).chain([all])
 }
 
-/// Lists the benchmarks with their descriptions, for `./x help`.
+/// Lists the benchmarks, for `./x help`.
 pub(crate) fn questions() -> String {
-    let line = |value: PossibleValue| Some(format!("\n  {:<10} {}", value.get_name(), value.get_help()?));
-    let lines: String = Name::value_variants().iter().filter_map(|name| line(name.to_possible_value()?)).collect();
-    format!("Benchmarks (./x bench NAME):{lines}")
+    let line = |value: PossibleValue| Some(format!("\n  {:<13} {}", value.get_name(), value.get_help()?));
+    format!("Benchmarks (./x bench NAME):{}", names().filter_map(line).collect::<String>())
 }
 
-/// Runs one benchmark, and prints its results.
 pub(crate) fn run(args: &Args) -> Result<()> {
-    let takes_etcd = args.peer.is_some() || matches!(args.name, Name::Store);
-    ensure!(args.etcd.is_none() || takes_etcd, "--etcd is for `store`, and for `api` with --peer");
-    let profile = if args.dev { Profile::Dev } else { Profile::Release };
-    if !args.built {
-        match args.name {
-            Name::Churn | Name::Conntrack => {}
-            Name::Dispatch => build::binaries(profile, &["skep", "skep-lab"])?,
-            _ => {
-                build::binaries(profile, &["skep", "skep-lab", "skep-echo", "skep-bench"])?;
+    if args.name == ALL {
+        return run_all(args);
+    }
+    let benchmark = catalog::find(&args.name)?;
+    benchmark.check_tools()?;
+    let skep = args.skep()?;
+    let out = match &args.out {
+        Some(out) => out.clone(),
+        None => tempfile::Builder::new().prefix("bench-").tempdir_in(paths::cache())?.keep(),
+    };
+    measure(args, benchmark, &skep, &out, &args.rest)
+}
+
+/// Records each benchmark when it ends, so that a second call continues with the others.
+fn run_all(args: &Args) -> Result<()> {
+    ensure!(!args.dev && args.out.is_none() && args.peer.is_none(), "`all` takes no --dev, --out or --peer");
+    let named = args.rest.iter().map(|name| catalog::find(name)).collect::<Result<Vec<_>>>()?;
+    let benchmarks = if named.is_empty() { BENCHMARKS.iter().collect() } else { named };
+    benchmarks.iter().try_for_each(|benchmark| benchmark.check_tools())?;
+    let (skep, root, mut failed) = (args.skep()?, paths::root(), Vec::new());
+    ensure!(image::is_static(&skep)?, "{} is not static: measure the binary of a release", skep.display());
+    let digest = image::digest(&fs::read(&skep)?);
+    for benchmark in benchmarks {
+        let name = benchmark.name;
+        if record::read(&root, name)?.is_some_and(|run| run.build.as_ref() == Some(&digest)) {
+            say(&format!("{name} already has results of this build"));
+            continue;
+        }
+        say(&format!("running {name}"));
+        let out = paths::cache().join(format!("bench-{name}-{}", &digest[digest.len() - 12..]));
+        let mut flags: Vec<String> = benchmark.flags.split_whitespace().map(str::to_owned).collect();
+        flags.extend(out.join("journal.jsonl").exists().then(|| "--resume".to_owned()));
+        let measured = measure(args, benchmark, &skep, &out, &flags);
+        match measured.and_then(|()| record::write(&root, benchmark, &out, &digest)) {
+            Ok(()) => fs::remove_dir_all(out)?,
+            Err(error) => failed.push(format!("{name}: {error:#}")),
+        }
+    }
+    ensure!(failed.is_empty(), "these failed; the same command repeats only them:\n  {}", failed.join("\n  "));
+    page::write(&root)
+}
+
+fn measure(args: &Args, benchmark: &Benchmark, skep: &Path, out: &Path, flags: &[String]) -> Result<()> {
+    let etcd = || debian::etcd().map(|directory| directory.join("etcd"));
+    let peer = |name: &str| -> Result<PathBuf> {
+        match &args.peer {
+            Some(given) => Ok(std::path::absolute(given)?),
+            None if name == "etcd" => etcd(),
+            None => Ok(upstream::packages()?.join("bin").join(name)),
+        }
+    };
+    if let "dispatch" | "chart" = benchmark.name {
+        // `skep` would fall back to a lab on PATH, which is of another build.
+        ensure!(skep.with_file_name("skep-lab").is_file(), "skep-lab is not next to {}", skep.display());
+    }
+    let mut command;
+    match benchmark.name {
+        "chart" => return upstream::measure_chart(skep, out, flags).and_then(|()| record::merge_chart(out)),
+        "dispatch" => {
+            command = Command::new(skep);
+            command.args(["bench", "dispatch", "--out"]).arg(out);
+            if args.peer.is_some() || flags.iter().any(|flag| flag.contains("kube-proxy-")) {
+                command.arg("--kube-proxy").arg(peer("kube-proxy")?);
+            }
+        }
+        name => {
+            command = Command::new(args.driver()?);
+            command.arg("--skep").arg(skep).arg("--out").arg(out);
+            if let Some(name) = benchmark.peer {
+                command.arg("--peer").arg(peer(name)?);
+            }
+            if benchmark.has_pods {
+                command.arg("--kubectl").arg(kubectl::path()?);
+                command.args(image::archives_beside(skep)?.iter().map(|image| format!("--image={}", image.display())));
+            }
+            command.arg(name);
+            if name == "api" {
+                command.arg("--etcd").arg(etcd()?);
             }
         }
     }
-    if let Name::Dispatch = args.name {
-        return dispatch(args, profile);
-    }
-    ensure!(!matches!(args.name, Name::Api) || args.peer.is_some() == args.etcd.is_some(), "--peer needs --etcd");
-    let has_own_args = matches!(args.name, Name::Ingress | Name::Scheduler | Name::Scale);
-    ensure!(has_own_args || args.rest.is_empty(), "unexpected arguments: {:?}; see ./x bench --help", args.rest);
-    let described = args.name.to_possible_value().context("a name without a value")?;
-    let question = described.get_help().map(ToString::to_string).unwrap_or_default();
-    let mut results = Results::begin("./x", described.get_name(), &question);
-    results.settings.insert("build".to_owned(), if args.dev { "development" } else { "release" }.into());
-    match args.name {
-        Name::Dispatch => {}
-        Name::Balancing => balancing::run(profile, args.peer.as_deref(), &mut results)?,
-        Name::Smoke => smoke::run(profile, &mut results)?,
-        Name::Boot => boot::run(profile, args.peer.as_deref(), &mut results)?,
-        Name::Pods => pods::run(profile, &mut results)?,
-        Name::Churn => churn::run(profile, &mut results)?,
-        Name::Conntrack => conntrack::run(profile, &mut results)?,
-        Name::Sync => sync::run(profile, &mut results)?,
-        Name::Inspect => inspect::run(profile, &mut results)?,
-        Name::Dns => dns::run(profile, &mut results)?,
-        Name::Ingress => ingress::run(profile, args.peer.as_deref(), &args.rest, &mut results)?,
-        Name::Workloads => workloads::run(profile, &mut results)?,
-        Name::Node => node::run(profile, args.peer.as_deref(), &mut results)?,
-        Name::Scheduler => scheduler::run(profile, args.peer.as_deref(), &args.rest, &mut results)?,
-        Name::Scale => scale::run(profile, args.peer.as_deref(), &args.rest, &mut results)?,
-        Name::Api => api::run(profile, args.peer.as_deref().zip(args.etcd.as_deref()), &mut results)?,
-        Name::Instructions => api::count_instructions(profile, &mut results)?,
-        Name::Store => store::run(profile, args.etcd.as_deref(), &mut results)?,
-    }
-    results.end();
-    println!("{}", table(&results));
-    if let Some(directory) = &args.out {
-        let page = write_report(&results, directory)?;
-        results.write(&directory.join("results.json"))?;
-        say(&format!("report written to {}", page.display()));
-    }
-    Ok(())
+    shell::run(command.args(flags))
 }
 
-/// Runs the dispatch lab, which `skep` finds next to itself.
-fn dispatch(args: &Args, profile: Profile) -> Result<()> {
-    let mut command = Command::new(build::binary("skep", profile));
-    command.args(["bench", "dispatch"]).args(&args.rest);
-    if let Some(directory) = &args.out {
-        command.arg("--out").arg(directory);
+impl Args {
+    /// Builds the binaries to measure, unless they are given. Returns the path of `skep`.
+    fn skep(&self) -> Result<PathBuf> {
+        match &self.binaries {
+            Some(given) => given.join("skep").canonicalize().context("--binaries must be a directory with skep in it"),
+            None if self.dev => build::binaries(Profile::Dev, &build::RELEASED).map(|()| build::skep(Profile::Dev)),
+            None => Ok(build::static_binaries(Arch::NATIVE, Profile::Release)?.join("skep")),
+        }
     }
-    shell::run(&mut command)
+
+    fn driver(&self) -> Result<PathBuf> {
+        match self.binaries.as_ref().map(|given| given.join(DRIVER)).filter(|driver| driver.is_file()) {
+            Some(driver) => Ok(driver),
+            None if self.dev => build::binaries(Profile::Dev, &[DRIVER]).map(|()| build::binary(DRIVER, Profile::Dev)),
+            None => Ok(build::link_statically(Arch::NATIVE, Profile::Release, &[DRIVER])?.join(DRIVER)),
+        }
+    }
 }

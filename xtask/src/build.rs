@@ -111,6 +111,11 @@ pub(crate) fn binaries(profile: Profile, names: &[&str]) -> Result<()> {
 /// Builds `skep`, `skep-lab` and `skep-echo` with the C and C++ libraries linked statically.
 /// Returns their directory.
 pub(crate) fn static_binaries(arch: Arch, profile: Profile) -> Result<PathBuf> {
+    link_statically(arch, profile, &RELEASED)
+}
+
+/// The same for any of the workspace's binaries.
+pub(crate) fn link_statically(arch: Arch, profile: Profile, names: &[&str]) -> Result<PathBuf> {
     let target = arch.target();
     let sysroot = PathBuf::from(read(Command::new("rustc").arg("--print=sysroot"))?.trim()).join("lib/rustlib");
     if !sysroot.join(&target).exists() {
@@ -130,7 +135,7 @@ pub(crate) fn static_binaries(arch: Arch, profile: Profile) -> Result<PathBuf> {
         "-Clink-arg=-Wl,--icf=all,--pack-dyn-relocs=relr,--build-id=sha1",
     ];
     let mut command = profile.cargo_build_with(Library::Released(arch))?;
-    command.args(["--target", &target]).args(RELEASED.into_iter().flat_map(|name| ["--bin", name]));
+    command.args(["--target", &target]).args(names.iter().flat_map(|name| ["--bin", name]));
     command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\u{1f}"));
     command.env(format!("CARGO_TARGET_{}_LINKER", target.to_uppercase().replace('-', "_")), arch.tool("gcc"));
     if arch == Arch::Arm64 {

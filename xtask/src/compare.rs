@@ -33,19 +33,6 @@ pub(crate) enum Peer {
     /// Run the commands of docs/getting-started/existing-clusters.md in clusters of upstream's
     /// binaries, under load. Needs root and micromamba.
     Chart,
-    /// Run `skep bench cluster` in such a cluster with kube-proxy, and after Skep has taken over.
-    /// Makes a release build.
-    ChartSpeed {
-        /// The number of Services.
-        #[arg(long, default_value_t = 5_000)]
-        services: u32,
-        /// Measure the development build, which compiles much faster.
-        #[arg(long)]
-        dev: bool,
-        /// Flags for `skep bench cluster`, after `--`.
-        #[arg(last = true)]
-        rest: Vec<String>,
-    },
     /// Record CoreDNS's answers for every record type at every form of name, and compare Skep's
     /// with them, also through glibc, musl and Go. Needs root and micromamba.
     Dns,
@@ -72,9 +59,6 @@ pub(crate) fn run(peer: &Peer) -> Result<()> {
     match peer {
         Peer::Api { rest } => api(rest),
         Peer::Chart => crate::upstream::test_chart(),
-        Peer::ChartSpeed { services, dev, rest } => {
-            crate::upstream::measure_chart(*services, if *dev { Profile::Dev } else { Profile::Release }, rest)
-        }
         Peer::Dns => dns(),
         Peer::Clients(args) => clients::run(args),
         Peer::Node { parts } => node::run(&install("kubernetes-node", KUBERNETES, "bin/kubelet")?, parts),

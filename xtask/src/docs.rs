@@ -14,7 +14,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use crate::build::{self, Profile};
-use crate::paths;
+use crate::{bench, paths};
 use crate::shell::read;
 
 /// Everything after this line in a chapter is generated.
@@ -57,6 +57,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             fs::write(root.join(page), new)?;
         }
     }
+    bench::page::write(&root)?;
     build::binaries(Profile::Dev, &["skep"])?;
     let commands = read(Command::new(build::skep(Profile::Dev)).arg("manual"))?;
     fs::write(root.join("docs/reference/commands.md"), commands).context("write docs/reference/commands.md")
@@ -65,6 +66,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 /// Fails if a generated part is out of date, or a link is broken. A test of the CLI checks
 /// `docs/reference/commands.md`.
 pub(crate) fn check(root: &Path) -> Result<()> {
+    bench::page::check(root)?;
     for (chapter, make) in CHAPTERS {
         ensure!(generated(root, chapter, make)? == text(root, chapter)?, "{chapter} is out of date: run ./x docs");
     }

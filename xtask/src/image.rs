@@ -13,7 +13,12 @@ use crate::shell::{read, run};
 
 /// Writes the demo's image archives from the last build, and returns their paths.
 pub(crate) fn archives(profile: Profile) -> Result<Vec<PathBuf>> {
-    let echo = [&Layer::new(program(&build::binary("skep-echo", profile), "skep-echo", 0o755)?)?];
+    archives_beside(&build::skep(profile))
+}
+
+/// The same from the `skep-echo` next to a `skep` binary.
+pub(crate) fn archives_beside(skep: &Path) -> Result<Vec<PathBuf>> {
+    let echo = [&Layer::new(program(&skep.with_file_name("skep-echo"), "skep-echo", 0o755)?)?];
     let (busybox, resolvers) = (Layer::new(busybox()?)?, Layer::new(resolvers()?)?);
     let busybox = [&busybox];
     let resolvers = [busybox[0], &resolvers];

@@ -31,10 +31,14 @@ pub(crate) fn exists(name: &str) -> bool {
 /// Starts the cluster. Its nodes have Skep's image and the demo's.
 pub(crate) fn start(name: &str, nodes: u8, options: &Options, profile: Profile) -> Result<()> {
     build::binaries(profile, &build::RELEASED)?;
+    start_built(name, nodes, options, &build::skep(profile))
+}
+
+fn start_built(name: &str, nodes: u8, options: &Options, skep: &Path) -> Result<()> {
     let (packages, work) = (packages()?, tempfile::tempdir_in(paths::cache())?);
-    let mut images = image::archives(profile)?;
+    let mut images = image::archives_beside(skep)?;
     images.push(step("build the images of kube-proxy and CoreDNS", || add_ons(&packages))?);
-    images.push(step("build Skep's image", || package::native_image(&build::skep(profile), work.path()))?);
+    images.push(step("build Skep's image", || package::native_image(skep, work.path()))?);
     let mut up = script(name, "up")?;
     up.arg(packages).args([&nodes.to_string(), &options.cni, &options.kube_proxy]).args(images);
     step("start the cluster", || shell::run(&mut up))
@@ -74,16 +78,18 @@ pub(crate) fn with_network(name: &str, nodes: u8, images: &[PathBuf], work: impl
     result.and(shell::run(&mut script(name, "down")?))
 }
 
-/// Measures kube-proxy and the chart in a new cluster, which is kept after a failure.
-pub(crate) fn measure_chart(services: u32, profile: Profile, flags: &[String]) -> Result<()> {
-    const NAME: &str = "chart";
-    build::binaries(Profile::Dev, &build::RELEASED)?;
-    start(NAME, 2, &Options { cni: "vxlan".to_owned(), kube_proxy: "nftables".to_owned() }, profile)?;
-    let out = tempfile::Builder::new().prefix("chart-speed-").tempdir_in(paths::cache())?.keep();
-    shell::run(
-        command("speed.sh", Some(tools::HELM.directory()?))?.arg(NAME).arg(out).arg(services.to_string()).args(flags),
-    )?;
-    shell::run(&mut script(NAME, "down")?)
+/// Measures kube-proxy and the chart in a new cluster. The flags are for `skep bench cluster`.
+pub(crate) fn measure_chart(skep: &Path, out: &Path, flags: &[String]) -> Result<()> {
+    const NAME: &str = "speed";
+    // An interrupted run has left it behind.
+    if exists(NAME) {
+        shell::run(&mut script(NAME, "down")?)?;
+    }
+    let options = Options { cni: "vxlan".to_owned(), kube_proxy: "nftables".to_owned() };
+    let result = start_built(NAME, 2, &options, skep).and_then(|()| {
+        shell::run(command("speed.sh", Some(tools::HELM.directory()?))?.arg(NAME).arg(out).arg(skep).args(flags))
+    });
+    result.and(shell::run(&mut script(NAME, "down")?))
 }
 
 /// A script with kubectl, skep and the directory `more` on its PATH.
@@ -95,7 +101,8 @@ fn command(file: &str, more: Option<PathBuf>) -> Result<Command> {
     Ok(command)
 }
 
-fn packages() -> Result<PathBuf> {
+/// Installs upstream's binaries, and returns their prefix.
+pub(crate) fn packages() -> Result<PathBuf> {
     let prefix = paths::cache().join(format!("tools/upstream-{KUBERNETES}"));
     if !prefix.join("bin/kubeadm").exists() {
         let all = format!(

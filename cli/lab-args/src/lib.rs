@@ -99,7 +99,7 @@ pub enum FailOn {
 pub enum Detail {
     /// The main results at the largest size, with the subjects side by side.
     Table,
-    /// All measurements with their intervals, and all aims.
+    /// All measurements with their intervals.
     Wide,
 }
 

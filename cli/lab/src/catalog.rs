@@ -14,6 +14,8 @@ use crate::family::{Family, FamilyExt as _, family_of, low_bits};
 
 /// The port of each Service.
 pub(crate) const PORT: u16 = 80;
+/// The mark of packets that get the node's address.
+pub(crate) const MASQUERADE_MARK: &str = "0x4000";
 /// The first port of a target's endpoints. All are at one address.
 pub(crate) const FIRST_PORT: u16 = 8_001;
 /// The port of the endpoint that accepts the open flows.

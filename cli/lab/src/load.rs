@@ -184,7 +184,7 @@ async fn serve_udp(socket: tokio::net::UdpSocket) {
 pub(crate) enum Load {
     /// `connect()`, timed.
     Connect,
-    /// One byte there and back on each open flow in turn, timed ([`crate::flows`]).
+    /// One byte there and back on each open flow in turn, timed.
     RoundTrips,
     /// Connect, one byte there and back, close.
     NewConnections,
@@ -205,7 +205,7 @@ pub(crate) enum Load {
     Datagrams,
     /// Datagrams without replies, as many as the machine can send.
     Packets,
-    /// Skep's program alone, on a synthetic packet ([`crate::programs`]).
+    /// Skep's program alone, on a synthetic packet.
     Program,
 }
 

@@ -1,9 +1,9 @@
-//! The measurement plan, and Skep's performance targets.
+//! The measurement plan.
 
 use std::time::Duration;
 
 use clap::ValueEnum;
-use skep_benchmark::{Aim, Plot, PlotKind, Results, Settings, settings};
+use skep_benchmark::{Plot, PlotKind, Results, settings};
 use skep_lab_args::Dispatch;
 
 use crate::catalog::{Position, Size};
@@ -86,7 +86,7 @@ impl Plan {
         for (path, load) in self.paths.iter().flat_map(|path| self.loads.iter().map(|load| (*path, *load))) {
             let (positions, rounds) = match load {
                 // A position adds the time to find the Service, which `connect()` alone shows. Its
-                // targets are a few percent, which takes many short turns.
+                // differences are a few percent, which takes many short turns.
                 Load::Connect => (self.positions.as_slice(), 3 * self.rounds),
                 Load::RoundTrips => (&[Position::Middle][..], 3 * self.rounds),
                 // One check of our clients is enough.
@@ -147,7 +147,6 @@ impl Plan {
         .map(str::to_owned)
         .into();
         results.plots = self.families.iter().flat_map(|family| self.plots(family.name())).collect();
-        results.aims = aims();
     }
 
     fn plots(&self, family: &str) -> Vec<Plot> {
@@ -191,43 +190,6 @@ fn given_or<T: Copy + Ord>(given: &[T], default: &[T]) -> Vec<T> {
     all.sort_unstable();
     all.dedup();
     all
-}
-
-/// Skep's performance targets.
-fn aims() -> Vec<Aim> {
-    let skep = |metric: &str, over: Subject| Aim::new(Subject::Skep.name(), metric).over(over.name());
-    let at = |services: Option<u32>, path: Option<Path>| -> Settings {
-        let mut all = settings(services.map(|services| ("services", services)));
-        all.extend(settings(path.map(|path| ("path", path.name()))));
-        all
-    };
-    let mut aims = vec![
-        skep("connect_p50", Subject::Direct).at(at(None, Some(Path::SameNode))).at_most(1.05),
-        skep("connect_p50", Subject::Direct).at(at(None, Some(Path::OtherNode))).at_most(1.04),
-        skep("connect_p50", Subject::Direct).at(at(None, Some(Path::Outside))).at_most(1.10),
-        skep("round_trip_p50", Subject::Direct).at_most(0.93),
-    ];
-    aims.extend(LATENCIES.map(|metric| skep(metric, Subject::Nftables).at_most(0.9)));
-    for path in [Path::SameNode, Path::OtherNode] {
-        aims.push(skep("connect_p50", Subject::SkepDirect).at(at(None, Some(path))).at_most(1.05));
-        for direct in [Subject::Direct, Subject::SkepDirect] {
-            aims.push(skep("connect_p99", direct).at(at(None, Some(path))).at_most(1.10));
-        }
-    }
-    for peer in [Subject::IptablesLegacy, Subject::IptablesNft, Subject::Nftables] {
-        aims.push(skep("new_connections", peer).at(at(Some(1), None)).at_least(1.0));
-        if peer != Subject::Nftables {
-            aims.push(skep("new_connections", peer).at(at(Some(10_000), None)).at_least(2.0));
-        }
-        aims.push(skep("packet_cpu", peer).at_most(1.0));
-        aims.push(skep("program_all", peer).at(at(Some(10_000), None)).at_most(0.001));
-        aims.push(skep("program_one", peer).at(at(Some(10_000), None)).at_most(0.05));
-    }
-    for metric in ["program_time", "packet_cpu"] {
-        aims.push(Aim::new(Subject::SkepXdp.name(), metric).over(Subject::Skep.name()).at_most(0.5));
-    }
-    aims.push(Aim::new(Subject::Skep.name(), "failed_connections").at_most(0.0));
-    aims
 }
 
 #[cfg(test)]

@@ -14,9 +14,6 @@ use crate::family::{Family, FamilyExt as _};
 use crate::tool::Batch;
 pub(crate) use ipvs::ensure_ipvs;
 
-/// The mark of packets that get the node's address.
-const MASQUERADE_MARK: &str = "0x4000";
-
 /// The netfilter backend that holds the rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Engine {

@@ -10,12 +10,12 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::arithmetic_side_effects, clippy::disallowed_methods, reason = "no duration comes from an object")]
 
-mod aim;
 mod axis;
 mod compare;
 mod draw;
 mod host;
 mod journal;
+mod markdown;
 mod noise;
 mod overview;
 mod pairs;
@@ -32,17 +32,17 @@ mod turns;
 mod unit;
 mod world;
 
-pub use aim::Aim;
 pub use compare::{CompareError, Comparison, Difference, Verdict, compare};
 pub use host::Host;
 pub use journal::{Journal, JournalError};
+pub use markdown::{Contest, contests, markdown};
 pub use noise::Noise;
 pub use overview::overview;
 pub use plot::{Plot, PlotKind};
 pub use progress::Progress;
-pub use report::{ReportError, write_report};
+pub use report::{ReportError, draw_plots, write_report};
 pub use results::{Results, ResultsError, SCHEMA};
-pub use row::{Row, Settings, Skipped, settings};
+pub use row::{Row, Settings, Skipped, describe, settings};
 pub use summary::Summary;
 pub use table::table;
 pub use turns::{Turn, Turns};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::noise::Noise;
 use crate::quantity::number;
 use crate::row::{Settings, describe};
-use crate::table::{Column, aims, ratio, render_cells, table};
+use crate::table::{Column, ratio, render_cells, table};
 use crate::{Plot, PlotKind, Results, Row};
 
 /// One line for each plot, at its largest settings, with the ratio of `subject` to `peer`. If the
@@ -28,7 +28,7 @@ pub fn overview(results: &Results, subject: &str, peer: &str) -> String {
         let (first, of) = (rows.first()?, |name: &str| rows.iter().copied().find(|row| row.subject == name));
         let own: Settings = first.settings.clone().into_iter().filter(|(name, _)| !common.contains_key(name)).collect();
         let median = |name: &&str| of(name).and_then(Row::summary).map_or("-".to_owned(), |it| number(it.median));
-        let compared = of(subject).zip(of(peer)).and_then(|(ours, theirs)| judge(ours, theirs, noise.share(ours)));
+        let compared = of(subject).zip(of(peer)).and_then(|(ours, theirs)| verdict(ours, theirs, noise.share(ours)));
         let medians = [first.metric.clone(), first.unit.to_string()].into_iter().chain(subjects.iter().map(median));
         Some(medians.chain(compared.unwrap_or_default()).chain([describe(&own)]).collect())
     };
@@ -36,15 +36,12 @@ pub fn overview(results: &Results, subject: &str, peer: &str) -> String {
     let medians = subjects.iter().map(|name| Column::Number(name));
     let columns: Vec<_> =
         [Column::Text("METRIC"), Column::Text("UNIT")].into_iter().chain(medians).chain(last).collect();
-    let aims = aims(results);
-    let met = aims.iter().filter(|(is_met, _)| *is_met).count();
     format!(
         "{}\n\nMedians{}{}. RATIO is {subject} over {peer}; ≈ where the difference is not certain.\n\
-         {}-o wide shows all {} measurements.",
+         -o wide shows all {} measurements.",
         render_cells(&columns, lines.iter().filter_map(cells).collect()),
         if common.is_empty() { "" } else { " at " },
         describe(&common),
-        if aims.is_empty() { String::new() } else { format!("{met} of {} aims were met. ", aims.len()) },
         results.rows.len(),
     )
 }
@@ -62,7 +59,7 @@ fn largest<'a>(results: &'a Results, plot: &Plot) -> Option<Vec<&'a Row>> {
 }
 
 /// The ratio, and the verdict.
-fn judge(ours: &Row, theirs: &Row, noise: f64) -> Option<[String; 2]> {
+fn verdict(ours: &Row, theirs: &Row, noise: f64) -> Option<[String; 2]> {
     let (text, is_certain) = ratio(ours, theirs, noise)?;
     let is_more = ours.over(theirs)?.median > 1.0;
     let verdict = match ours.unit.more_is_better() {

@@ -12,7 +12,7 @@ use crate::picture::Picture;
 use crate::plot::Plot;
 use crate::results::Results;
 use crate::row::describe;
-use crate::table::{AIMS, Column, LEGEND, MEASUREMENTS, left_out, measurements, ratio_legend};
+use crate::table::{Column, LEGEND, MEASUREMENTS, left_out, measurements, ratio_legend};
 
 const STYLE: &str = include_str!("report.css");
 /// Tables with more rows than this are collapsed.
@@ -51,14 +51,25 @@ pub fn write_report(results: &Results, directory: &Path) -> Result<PathBuf, Repo
         Ok(path)
     };
     fs::create_dir_all(directory).map_err(|source| ReportError::Io { path: directory.to_owned(), source })?;
+    let pictures = draw_plots(results)?;
+    for (plot, svg) in &pictures {
+        write(&format!("{}.svg", plot.name), svg)?;
+    }
+    write("report.html", &page(results, &pictures))
+}
+
+/// Draws each plot that has measurements, as SVG.
+///
+/// # Errors
+/// [`ReportError::Draw`] if a plot cannot be drawn.
+pub fn draw_plots(results: &Results) -> Result<Vec<(&Plot, String)>, ReportError> {
     let mut pictures = Vec::new();
     for plot in &results.plots {
         let Some(picture) = Picture::new(results, plot) else { continue };
         let svg = draw(&picture).map_err(|source| ReportError::Draw { plot: plot.name.clone(), source })?;
-        write(&format!("{}.svg", plot.name), &svg)?;
         pictures.push((plot, svg));
     }
-    write("report.html", &page(results, &pictures))
+    Ok(pictures)
 }
 
 fn page(results: &Results, pictures: &[(&Plot, String)]) -> String {
@@ -72,7 +83,6 @@ fn page(results: &Results, pictures: &[(&Plot, String)]) -> String {
         escape(&results.bench),
         summary(results)
     );
-    html.push_str(&aims(results));
     if !pictures.is_empty() {
         html.push_str("<section class=\"plots\">\n");
         for (plot, svg) in pictures {
@@ -92,23 +102,26 @@ fn page(results: &Results, pictures: &[(&Plot, String)]) -> String {
     html
 }
 
-/// The date, the version, the host and its noise.
-fn summary(results: &Results) -> String {
+/// The date, the version and the host, as a sentence.
+pub(crate) fn origin(results: &Results) -> String {
     let host = &results.host;
     let cpu = host.cpu.as_deref().unwrap_or("unknown CPU");
     let machine = if host.virtualised { "virtual machine" } else { "machine" };
-    let text = format!(
+    format!(
         "{}, Skep {}, kernel {}, {machine} with {} × {cpu} and {} of memory.",
         results.started.strftime("%-d %B %Y, %H:%M UTC"),
         results.version,
         host.kernel,
         host.cpus,
         crate::quantity::scaled(host.memory_mib as f64, crate::Unit::Mebibytes)
-    );
+    )
+}
+
+fn summary(results: &Results) -> String {
     let unfinished = if results.ended.is_none() { "<p><strong>The run was interrupted.</strong></p>\n" } else { "" };
     format!(
         "<p>{}</p>\n<p>{}</p>\n<pre><code>{}</code></pre>\n{unfinished}",
-        escape(&text),
+        escape(&origin(results)),
         escape(&noise(results)),
         escape(&results.command)
     )
@@ -124,20 +137,6 @@ fn noise(results: &Results) -> String {
         ),
         _ => "Host noise was not measured.".to_owned(),
     }
-}
-
-fn aims(results: &Results) -> String {
-    let judged = crate::table::aims(results);
-    if judged.is_empty() {
-        return String::new();
-    }
-    let mut html = format!("<section>\n<h2>Aims</h2>\n<div class=\"wide\"><table>\n{}", header(&AIMS));
-    for (met, cells) in judged {
-        let row = row(&AIMS, &cells);
-        html.push_str(&row.replacen("<td>", if met { "<td class=\"met\">" } else { "<td class=\"missed\">" }, 1));
-    }
-    html.push_str("</table></div>\n</section>\n");
-    html
 }
 
 fn table(results: &Results) -> String {
@@ -210,7 +209,7 @@ mod tests {
     use std::fs;
 
     use super::write_report;
-    use crate::{Aim, Plot, PlotKind, Results, Row, Unit, settings};
+    use crate::{Plot, PlotKind, Results, Row, Unit, settings};
 
     /// A run with every part, and with text that must be escaped.
     fn results() -> Results {
@@ -226,7 +225,6 @@ mod tests {
         }
         run.baseline = Some("direct".to_owned());
         run.reference = Some("direct".to_owned());
-        run.aims.push(Aim::new("skep", "connect_p50").over("direct").at_most(1.05));
         run.skipped.push(crate::Skipped {
             subject: "ipvs".to_owned(),
             settings: settings([("services", 100)]),
@@ -254,7 +252,7 @@ mod tests {
         assert!(
             !page.contains("<b>Skep") && !page.contains("<IPVS>") && page.contains("the kernel has no &lt;IPVS&gt;")
         );
-        assert!(page.contains("direct never changes") && page.contains("skep connect_p50 / direct at most 1.05"));
+        assert!(page.contains("direct never changes"));
         assert_eq!(page.matches("<figure").count(), 3);
     }
 

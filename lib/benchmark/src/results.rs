@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use thiserror::Error;
 
-use crate::aim::Aim;
 use crate::host::Host;
 use crate::plot::Plot;
 use crate::row::{Row, Settings, Skipped};
@@ -18,8 +17,7 @@ use crate::world::World;
 /// The schema version of results.json. It is incremented for each incompatible change.
 pub const SCHEMA: u64 = 1;
 
-/// All measurements of a run, with the context needed to assess them. `docs/development/benchmarks.md`
-/// describes the fields of results.json.
+/// All measurements of a run, with the context needed to assess them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Results {
     /// [`SCHEMA`].
@@ -32,6 +30,9 @@ pub struct Results {
     pub command: String,
     /// Skep's version.
     pub version: String,
+    /// The digest of the measured binary, if the run is recorded in the documentation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub build: Option<String>,
     /// When the run started.
     pub started: Timestamp,
     /// When it ended; `None` while it runs.
@@ -54,9 +55,6 @@ pub struct Results {
     /// The plots of the report.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub plots: Vec<Plot>,
-    /// The targets for the measurements.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub aims: Vec<Aim>,
     /// The skipped measurements.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<Skipped>,
@@ -83,14 +81,6 @@ pub enum ResultsError {
         /// Its version.
         found: u64,
     },
-    /// A measuring process printed a line that is not a row.
-    #[error("invalid result line: {line:?}")]
-    Line {
-        /// The line.
-        line: String,
-        /// The parse error.
-        source: serde_json::Error,
-    },
     /// The file is not a results.json.
     #[error("{} is not a results.json from `skep bench` or `./x bench`", path.display())]
     Malformed {
@@ -113,6 +103,7 @@ impl Results {
             question: question.to_owned(),
             command: command.join(" "),
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            build: None,
             started: Timestamp::now(),
             ended: None,
             host: Host::read(),
@@ -122,7 +113,6 @@ impl Results {
             baseline: None,
             reference: None,
             plots: Vec::new(),
-            aims: Vec::new(),
             skipped: Vec::new(),
             rows: Vec::new(),
         }
@@ -137,23 +127,6 @@ impl Results {
     pub fn add(&mut self, world: World) {
         self.rows.extend(world.rows);
         self.skipped.extend(world.skipped);
-    }
-
-    /// Adds the rows that a process printed with [`Row::print`]. Rows without a subject get this
-    /// one.
-    ///
-    /// # Errors
-    /// [`ResultsError::Line`] if a line is not a row.
-    pub fn add_lines(&mut self, subject: &str, text: &str) -> Result<(), ResultsError> {
-        for line in text.lines() {
-            let mut row: Row =
-                serde_json::from_str(line).map_err(|source| ResultsError::Line { line: line.to_owned(), source })?;
-            if row.subject.is_empty() {
-                subject.clone_into(&mut row.subject);
-            }
-            self.rows.push(row);
-        }
-        Ok(())
     }
 
     /// Reads a results.json, or the one in a directory.
@@ -199,16 +172,6 @@ mod tests {
         results.add(world);
         results.write(&directory.path().join("results.json")).unwrap();
         assert_eq!(Results::read(directory.path()).unwrap(), results);
-    }
-
-    #[test]
-    fn printed_rows_are_added() {
-        let mut results = Results::begin("skep", "sync", "?");
-        let line = r#"{"subject": "", "metric": "cold", "unit": "ms", "settings": {"services": 9}, "samples": [1.5]}"#;
-        results.add_lines("skep", line).unwrap();
-        let row = crate::Row::new("skep", "cold", Unit::Milliseconds, vec![1.5]).with("services", 9);
-        assert_eq!(results.rows, [row]);
-        assert!(results.add_lines("skep", "done").unwrap_err().to_string().contains("done"));
     }
 
     #[test]

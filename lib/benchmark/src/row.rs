@@ -22,7 +22,7 @@ pub fn settings<V: Into<Value>>(pairs: impl IntoIterator<Item = (&'static str, V
 }
 
 /// Formats settings as `endpoints=25 services=10000`.
-pub(crate) fn describe(settings: &Settings) -> String {
+pub fn describe(settings: &Settings) -> String {
     let pairs: Vec<String> = settings.iter().map(|(name, value)| format!("{name}={}", plain(value))).collect();
     pairs.join(" ")
 }
@@ -60,12 +60,6 @@ impl Row {
     pub fn with(mut self, name: &str, value: impl Into<Value>) -> Row {
         self.settings.insert(name.to_owned(), value.into());
         self
-    }
-
-    /// Prints the row as a line of JSON, for the parent process ([`crate::Results::add_lines`]).
-    pub fn print(&self) {
-        // A row has only text and numbers.
-        println!("{}", serde_json::to_string(self).unwrap_or_default());
     }
 
     /// The median with its interval; `None` without samples.

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 
-use crate::aim::{Aim, Judgement};
 use crate::noise::Noise;
 use crate::quantity::number;
 use crate::results::Results;
@@ -41,19 +40,12 @@ pub(crate) const MEASUREMENTS: [Column<'_>; 8] = [
 pub(crate) const LEGEND: &str = "INTERVAL contains the true median with a confidence of 95 %; with less than six \
                                  samples (N) it is the whole range, and less sure.";
 
-pub(crate) const AIMS: [Column<'_>; 4] =
-    [Column::Text("VERDICT"), Column::Text("AIM"), Column::Number("WORST"), Column::Text("SETTINGS")];
-
-/// Formats all measurements for the terminal, with a legend and the verdicts on their aims.
+/// Formats all measurements for the terminal, with a legend.
 pub fn table(results: &Results) -> String {
     let mut text = render(&MEASUREMENTS, measurements(results));
     text.push_str(&format!("\n\n{LEGEND}"));
     if let Some(baseline) = &results.baseline {
         text.push_str(&format!("\n{}", ratio_legend(baseline)));
-    }
-    let aims = aims(results);
-    if !aims.is_empty() {
-        text.push_str(&format!("\n\n{}", render(&AIMS, aims.into_iter().map(|(_, cells)| cells).collect())));
     }
     text
 }
@@ -64,16 +56,6 @@ pub(crate) fn ratio_legend(baseline: &str) -> String {
         "RATIO is the result divided by that of {baseline}, round by round; ≈ where the difference is not certain or \
          within the host's noise."
     )
-}
-
-/// Whether each aim was met, and its cells.
-pub(crate) fn aims(results: &Results) -> Vec<(bool, [String; 4])> {
-    let judged = results.aims.iter().filter_map(|aim| Some((aim, aim.judge(results)?)));
-    let cells = |(aim, judged): (&Aim, Judgement)| {
-        let met = judged.is_met();
-        (met, [judged.verdict(), aim.to_string(), number(judged.worst), judged.settings])
-    };
-    judged.map(cells).collect()
 }
 
 /// The cells of all measurements.

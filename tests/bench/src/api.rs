@@ -1,254 +1,185 @@
-//! The measurements, in order.
+//! Compares our server with upstream's kube-apiserver and etcd, in alternating runs.
 
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use http::Method;
-use serde_json::{Value, json};
-use skep_benchmark::Unit;
+use rustls::crypto::ring::default_provider;
+use rustls::{ClientConfig, RootCertStore};
+use skep_benchmark::{Plot, PlotKind, Results, Turns, Unit, World};
+use skep_testkit::{Process, free_ports};
+use tempfile::TempDir;
 
 use crate::connection::{Connection, Endpoint};
-use crate::report::row;
-use crate::server::{Measured as _, Server};
-use crate::{Args, MIB, baseline, fanout, load, store};
+use crate::load;
+use crate::objects::{MAPS, config_maps};
+use crate::server::{IDLE_WAIT, MIB, Measured, Server};
 
-const LISTS: usize = 7;
-/// Reads before the measurement starts.
-const WARM_UP: usize = 500;
-/// Time for the server to finish background work after startup or many writes.
-pub(crate) const IDLE_WAIT: Duration = Duration::from_secs(3);
-const WITHIN: Duration = Duration::from_secs(30);
-const QUOTA_CREATES: usize = 2_000;
+const METHOD: &str = "Both servers have 10,000 ConfigMaps on the same disk. The client uses 64 connections with one \
+    request in flight on each, and a single one for `create_by_1_rate`. Skep's server also runs its controllers and \
+    its scheduler. The memory of kube-apiserver includes its etcd.";
+const PEER: &str = "kube-apiserver";
+const CONNECTIONS: usize = 64;
+const OBJECTS: usize = 10_000;
+const ROUNDS: usize = 6;
+/// Requests of a round: over one connection, and over many.
+const BY_ONE: usize = 300;
+const BY_MANY: usize = 3_000;
+const TOKEN: &str = "bench";
+const GRACE: Duration = Duration::from_secs(20);
+const WITHIN: Duration = Duration::from_secs(60);
 
-pub(crate) const MAPS: &str = "/api/v1/namespaces/default/configmaps";
-pub(crate) const PODS: &str = "/api/v1/namespaces/default/pods";
-
-/// A kind of object to create, read, change and list.
-#[derive(Clone, Copy)]
-pub(crate) struct Kind {
-    subject: &'static str,
-    path: &'static str,
-    body: fn(usize, &str) -> Value,
+/// A kube-apiserver with an etcd of its own.
+struct Peer {
+    processes: [Process; 2],
+    endpoint: Endpoint,
+    dir: TempDir,
 }
 
-impl Kind {
-    pub(crate) fn one(self, number: usize) -> String {
-        format!("{}/bench-{number}", self.path)
-    }
-
-    pub(crate) fn write(self, method: Method, number: usize, round: &str) -> (Method, String, Bytes) {
-        let path = if method == Method::POST { self.path.to_owned() } else { self.one(number) };
-        (method, path, (self.body)(number, round).to_string().into())
+impl Measured for Peer {
+    fn processes(&self) -> &[Process] {
+        &self.processes
     }
 }
 
-/// Measures the store, the server's start, requests, watches and memory.
-pub(crate) async fn run(args: &Args) -> Result<()> {
-    let server = Server::start(&args.skep).await?;
-    let endpoint = server.endpoint()?;
-    let mut connections = endpoint.connect_all(args.connections).await?;
-    wait_until_idle(&mut connections[0]).await?;
-    row("server", "rss_idle", Unit::Mebibytes, &[server.rss()? / MIB]);
-
-    let maps = config_maps();
-    let pods = pods();
-    for kind in [maps, pods] {
-        all_verbs(args, &server, &mut connections, kind).await?;
+impl Peer {
+    async fn start(apiserver: &Path, etcd: &Path) -> Result<Self> {
+        let dir = tempfile::tempdir()?;
+        let file = |name: &str| dir.path().join(name).display().to_string();
+        let rcgen::CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
+        fs::write(file("cert"), cert.pem())?;
+        fs::write(file("key"), signing_key.serialize_pem())?;
+        fs::write(file("tokens"), format!("{TOKEN},admin,1,\"system:masters\"\n"))?;
+        let [client, member, secure] = free_ports()?;
+        let [client, member] = [client, member].map(|port| format!("http://127.0.0.1:{port}"));
+        let start = |program: &Path, args: &[String]| {
+            let log = fs::File::create(file("log"))?;
+            let mut command = Command::new(program);
+            command.args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+            Process::spawn(&mut command, GRACE).with_context(|| format!("start {}", program.display()))
+        };
+        let etcd = start(
+            etcd,
+            &[
+                format!("--data-dir={}", file("etcd")),
+                format!("--listen-client-urls={client}"),
+                format!("--advertise-client-urls={client}"),
+                format!("--listen-peer-urls={member}"),
+                format!("--initial-advertise-peer-urls={member}"),
+                format!("--initial-cluster=default={member}"),
+                "--quota-backend-bytes=8589934592".to_owned(),
+            ],
+        )?;
+        let apiserver = start(
+            apiserver,
+            &[
+                format!("--etcd-servers={client}"),
+                "--bind-address=127.0.0.1".to_owned(),
+                format!("--secure-port={secure}"),
+                format!("--tls-cert-file={}", file("cert")),
+                format!("--tls-private-key-file={}", file("key")),
+                format!("--token-auth-file={}", file("tokens")),
+                "--authorization-mode=RBAC".to_owned(),
+                "--service-cluster-ip-range=10.96.0.0/16".to_owned(),
+                "--service-account-issuer=https://kubernetes.default.svc".to_owned(),
+                format!("--service-account-key-file={}", file("cert")),
+                format!("--service-account-signing-key-file={}", file("key")),
+            ],
+        )?;
+        let mut roots = RootCertStore::empty();
+        roots.add(cert.der().clone())?;
+        let tls = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        let endpoint = Endpoint::new(format!("127.0.0.1:{secure}"), tls);
+        let peer = Self {
+            processes: [apiserver, etcd],
+            endpoint: Endpoint { token: Some(TOKEN.to_owned()), ..endpoint },
+            dir,
+        };
+        let ready = async {
+            while !peer.is_ready().await {
+                tokio::time::sleep(Duration::from_millis(200)).await;
+            }
+        };
+        let log = peer.dir.path().join("log");
+        let why = || format!("kube-apiserver is not ready in time: {}", fs::read_to_string(log).unwrap_or_default());
+        tokio::time::timeout(WITHIN, ready).await.with_context(why)?;
+        Ok(peer)
     }
-    by_token(args, &server, &mut connections[0], maps).await?;
-    with_quota(&server, &mut connections).await?;
-    let change = move |number: usize| maps.write(Method::PUT, 0, &format!("event-{number}"));
-    let watch = format!("{MAPS}?watch=true&resourceVersion={}", version(&mut connections[0]).await?);
-    fanout::run(&server, &mut connections, args.watchers, args.events, &watch, change).await?;
-    drop(connections);
 
-    let mut connections = endpoint.connect_all(args.connections).await?;
-    memory(args, &server, &mut connections, pods).await
+    async fn is_ready(&self) -> bool {
+        let Ok(mut connection) = self.endpoint.connect().await else { return false };
+        connection.read("/readyz").await.is_ok() && connection.read("/api/v1/namespaces/default").await.is_ok()
+    }
 }
 
-/// Waits until the namespace accepts pods, and until the server has finished starting.
-pub(crate) async fn wait_until_idle(connection: &mut Connection) -> Result<()> {
-    let began = Instant::now();
-    while connection.read("/api/v1/namespaces/default/serviceaccounts/default").await.is_err() {
-        anyhow::ensure!(began.elapsed() < WITHIN, "no default service account");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+/// Measures both servers in turns.
+pub(crate) async fn run(skep: &Path, apiserver: &Path, etcd: &Path, results: &mut Results) -> Result<()> {
+    let (ours, peer) = (Server::start(skep).await?, Peer::start(apiserver, etcd).await?);
+    let servers: [(&str, &dyn Measured, Endpoint); 2] =
+        [("skep", &ours, ours.endpoint()?), (PEER, &peer, peer.endpoint.clone())];
+    let (mut connections, mut world) = (Vec::new(), World::default());
+    for (subject, server, endpoint) in &servers {
+        let all = endpoint.connect_all(CONNECTIONS).await?;
+        tokio::time::sleep(IDLE_WAIT).await;
+        world.add(subject, "rss_idle", Unit::Mebibytes, server.rss()? / MIB);
+        load::run(*server, &all, (0, OBJECTS), create).await?;
+        connections.push(all);
     }
     tokio::time::sleep(IDLE_WAIT).await;
+    // Creating the objects has warmed both up.
+    for turn in Turns::new(servers.len(), ROUNDS, results.seed) {
+        let Some(round) = turn.round else { continue };
+        let ((subject, server, _), from) = (&servers[turn.subject], OBJECTS + round * (BY_ONE + BY_MANY));
+        for (metric, unit, sample) in measure(*server, &mut connections[turn.subject], from).await? {
+            world.add(subject, metric, unit, sample);
+        }
+    }
+    results.add(world);
+    results.host.add_tool(&etcd.to_string_lossy(), "--version");
+    results.method = vec![METHOD.to_owned()];
+    results.baseline = Some(PEER.to_owned());
+    results.plots = vec![
+        Plot::new("create", "Creates over 64 connections", "create_rate", PlotKind::Bars),
+        Plot::new("list", "List of 10,000 ConfigMaps", "list_time", PlotKind::Bars),
+    ];
     Ok(())
 }
 
-async fn all_verbs(args: &Args, server: &Server, connections: &mut [Connection], kind: Kind) -> Result<()> {
-    let Kind { subject, path, .. } = kind;
-    let all = (0, args.objects);
-    let created = load::run(server, connections, all, move |n| kind.write(Method::POST, n, "")).await?;
-    let creates = created.rate();
-    created.report(subject, "create");
-    against_puts(args, server, connections, kind, creates).await?;
-
-    let get = move |n: usize| (Method::GET, kind.one(n), Bytes::new());
-    load::run(server, connections, (0, WARM_UP.min(args.objects)), get).await?;
-    load::run(server, connections, all, get).await?.report(subject, "get");
-    load::run(server, connections, all, move |n| kind.write(Method::PUT, n, "again")).await?.report(subject, "update");
-
-    let (len, listed) = lists(&mut connections[0], path).await?;
-    let (_, sent) = lists(&mut baseline::sender(len).await?.connect().await?, "/").await?;
-    let ratios: Vec<f64> = listed.iter().zip(&sent).map(|(list, send)| list / send).collect();
-    row(subject, &format!("list_{}", args.objects), Unit::Milliseconds, &listed);
-    row("send", &format!("{subject}_bytes"), Unit::Milliseconds, &sent);
-    row(subject, "list_over_send", Unit::Ratio, &ratios);
-    row(subject, "list_size", Unit::Mebibytes, &[len as f64 / MIB]);
-    let protobuf = Endpoint { accept: "application/vnd.kubernetes.protobuf", ..server.endpoint()? };
-    let (len, times) = lists(&mut protobuf.connect().await?, path).await?;
-    row(subject, "list_in_protobuf", Unit::Milliseconds, &times);
-    row(subject, "list_in_protobuf_size", Unit::Mebibytes, &[len as f64 / MIB]);
-    Ok(())
+fn create(number: usize) -> (Method, String, Bytes) {
+    config_maps().create(number)
 }
 
-/// Compares creations with puts of the same size into the store alone, from callers in its process
-/// and from clients over TLS.
-async fn against_puts(
-    args: &Args,
-    server: &Server,
+/// One turn of a server. `from` is the number of its first new object.
+async fn measure(
+    server: &dyn Measured,
     connections: &mut [Connection],
-    kind: Kind,
-    creates: f64,
-) -> Result<()> {
-    // Watchers of the server's objects may still be busy.
-    tokio::time::sleep(IDLE_WAIT).await;
-    let (subject, size) = (kind.subject, connections[0].read(&kind.one(0)).await?);
-    let puts = store::puts(args.connections, u32::try_from(args.objects)?, size).await?;
-    row("store", &format!("put_{size}_bytes_rate"), Unit::PerSecond, &[puts.rate]);
-    row("store", &format!("put_{size}_bytes_cpu"), Unit::Microseconds, &[puts.cpu.as_secs_f64() * 1e6]);
-    row(subject, "create_over_put", Unit::Ratio, &[creates / puts.rate]);
-    let create = move |n| kind.write(Method::POST, n, "");
-    let by_clients = store::rate_of_clients(server, (args.connections, args.objects), size, create).await?;
-    row("store", &format!("put_{size}_bytes_by_clients_rate"), Unit::PerSecond, &[by_clients]);
-    row(subject, "create_over_put_by_clients", Unit::Ratio, &[creates / by_clients]);
-    Ok(())
-}
-
-/// The size of a response, and the duration of each request.
-pub(crate) async fn lists(connection: &mut Connection, path: &str) -> Result<(usize, Vec<f64>)> {
-    // The first request finds cold caches and small flow-control windows.
-    let mut len = connection.read(path).await?;
-    let mut times = Vec::new();
-    for _ in 0..LISTS {
-        let began = Instant::now();
-        len = connection.read(path).await?;
-        times.push(began.elapsed().as_secs_f64() * 1e3);
-    }
-    Ok((len, times))
-}
-
-/// Reads as a service account, with a bearer token.
-async fn by_token(args: &Args, server: &Server, admin: &mut Connection, kind: Kind) -> Result<()> {
-    let binding = json!({
-        "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRoleBinding", "metadata": {"name": "bench"},
-        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin"},
-        "subjects": [{"kind": "ServiceAccount", "name": "default", "namespace": "default"}],
-    });
-    admin.json(Method::POST, "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", &binding).await?;
-    let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}});
-    let path = "/api/v1/namespaces/default/serviceaccounts/default/token";
-    let answer = admin.json(Method::POST, path, &request).await?;
-    let token = answer["status"]["token"].as_str().context("no token")?;
-    let connections = server.endpoint_with(token)?.connect_all(args.connections).await?;
-    let get = move |n: usize| (Method::GET, kind.one(n), Bytes::new());
-    load::run(server, &connections, (0, args.objects), get).await?.report(kind.subject, "get_by_token");
-    Ok(())
-}
-
-/// Creations that are charged to a quota.
-async fn with_quota(server: &Server, connections: &mut [Connection]) -> Result<()> {
-    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "charged"}});
-    connections[0].json(Method::POST, "/api/v1/namespaces", &namespace).await?;
-    let quota = json!({
-        "apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "bench"},
-        "spec": {"hard": {"count/secrets": "1000000"}},
-    });
-    let path = "/api/v1/namespaces/charged/resourcequotas";
-    connections[0].json(Method::POST, path, &quota).await?;
-    let one = format!("{path}/bench");
+    from: usize,
+) -> Result<[(&'static str, Unit, f64); 4]> {
+    let middle = from + BY_ONE;
+    let by_one = load::run(server, &connections[..1], (from, middle), create).await?;
+    let by_many = load::run(server, connections, (middle, middle + BY_MANY), create).await?;
+    let get = |n| (Method::GET, config_maps().one(n), Bytes::new());
+    let gets = load::run(server, connections, (0, BY_MANY), get).await?;
+    let list = format!("{MAPS}?limit={OBJECTS}");
+    // The first list finds cold caches and small flow-control windows.
+    connections[0].read(&list).await?;
     let began = Instant::now();
-    while connections[0].json(Method::GET, &one, &Value::Null).await?["status"]["hard"].is_null() {
-        anyhow::ensure!(began.elapsed() < WITHIN, "the quota has no status");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    let create = |number: usize| {
-        let name = format!("bench-{number}");
-        let body = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": {"a": "YQ=="}});
-        (Method::POST, "/api/v1/namespaces/charged/secrets".to_owned(), Bytes::from(body.to_string()))
-    };
-    load::run(server, connections, (0, QUOTA_CREATES), create).await?.report("secrets", "create_with_quota");
-    Ok(())
-}
-
-/// The current version of the collection.
-async fn version(connection: &mut Connection) -> Result<String> {
-    let list = connection.json(Method::GET, &format!("{MAPS}?limit=1"), &Value::Null).await?;
-    list["metadata"]["resourceVersion"].as_str().map(str::to_owned).context("a list without a version")
-}
-
-/// Memory with the existing pods and with many more, relative to the size of their list.
-async fn memory(args: &Args, server: &Server, connections: &mut [Connection], kind: Kind) -> Result<()> {
-    tokio::time::sleep(IDLE_WAIT).await;
-    let (at_first, bytes_at_first) = (server.rss()?, connections[0].read(kind.path).await? as f64);
-    row("server", &format!("rss_{}_of_each", args.objects), Unit::Mebibytes, &[at_first / MIB]);
-    if args.pods <= args.objects {
-        return Ok(());
-    }
-    let create = move |number| kind.write(Method::POST, number, "again");
-    load::run(server, connections, (args.objects, args.pods), create).await?.report(kind.subject, "create_many");
-    tokio::time::sleep(IDLE_WAIT).await;
-    let rss = server.rss()?;
-    let bytes = connections[0].read(kind.path).await? as f64;
-    row("server", &format!("rss_{}_pods", args.pods), Unit::Mebibytes, &[rss / MIB]);
-    row("pods", &format!("list_{}_size", args.pods), Unit::Mebibytes, &[bytes / MIB]);
-    row("pods", "memory_over_encoded", Unit::Ratio, &[(rss - at_first) / (bytes - bytes_at_first)]);
-    Ok(())
-}
-
-pub(crate) fn config_maps() -> Kind {
-    Kind { subject: "configmaps", path: MAPS, body: config_map }
-}
-
-pub(crate) fn pods() -> Kind {
-    Kind { subject: "pods", path: PODS, body: pod }
-}
-
-fn config_map(number: usize, round: &str) -> Value {
-    json!({
-        "apiVersion": "v1", "kind": "ConfigMap",
-        "metadata": {"name": format!("bench-{number}"), "labels": {"app": "bench"}},
-        "data": {"round": round, "text": "x".repeat(256)},
-    })
-}
-
-/// A pod as a Deployment creates it.
-fn pod(number: usize, round: &str) -> Value {
-    json!({
-        "apiVersion": "v1", "kind": "Pod",
-        "metadata": {
-            "name": format!("bench-{number}"),
-            "labels": {"app": "bench", "pod-template-hash": "5d9c8b7f66"},
-            "annotations": {"example.com/round": round},
-        },
-        "spec": pod_spec(),
-    })
-}
-
-/// The scheduler ignores such a pod, and so does not affect the measurement.
-pub(crate) fn pod_spec() -> Value {
-    let resources = json!({"requests": {"cpu": "100m", "memory": "64Mi"}, "limits": {"memory": "128Mi"}});
-    json!({
-        "schedulerName": "bench", "serviceAccountName": "default", "automountServiceAccountToken": false,
-        "containers": [{
-            "name": "app", "image": "registry.example.com/app:v1", "args": ["serve", "--port=8080"],
-            "ports": [{"name": "http", "containerPort": 8080}],
-            "env": [{"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}],
-            "readinessProbe": {"httpGet": {"path": "/healthz", "port": "http"}},
-            "resources": resources,
-        }],
-    })
+    connections[0].read(&list).await?;
+    let list_time = began.elapsed();
+    let delete = |n| (Method::DELETE, config_maps().one(n), Bytes::new());
+    load::run(server, connections, (from, middle + BY_MANY), delete).await?;
+    Ok([
+        ("create_by_1_rate", Unit::PerSecond, by_one.rate()),
+        ("create_rate", Unit::PerSecond, by_many.rate()),
+        ("get_rate", Unit::PerSecond, gets.rate()),
+        ("list_time", Unit::Milliseconds, list_time.as_secs_f64() * 1e3),
+    ])
 }

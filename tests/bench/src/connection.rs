@@ -26,14 +26,12 @@ pub(crate) struct Endpoint {
     pub tls: Arc<ClientConfig>,
     /// The bearer token, if any.
     pub token: Option<String>,
-    /// The media type that clients ask for.
-    pub accept: &'static str,
 }
 
 impl Endpoint {
     pub(crate) fn new(address: String, mut tls: ClientConfig) -> Self {
         tls.alpn_protocols = vec![b"h2".to_vec()];
-        Self { address, tls: Arc::new(tls), token: None, accept: "application/json" }
+        Self { address, tls: Arc::new(tls), token: None }
     }
 
     pub(crate) async fn connect(&self) -> Result<Connection> {
@@ -69,7 +67,7 @@ impl Connection {
         let uri = format!("https://{}{path}", self.endpoint.address);
         let media = if method == Method::PATCH { "application/strategic-merge-patch+json" } else { "application/json" };
         let mut request = Request::builder().method(method).uri(uri);
-        request = request.header("content-type", media).header("accept", self.endpoint.accept);
+        request = request.header("content-type", media).header("accept", "application/json");
         if let Some(token) = &self.endpoint.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }

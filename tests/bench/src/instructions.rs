@@ -8,14 +8,15 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use http::Method;
 use serde_json::json;
-use skep_benchmark::Unit;
+use skep_benchmark::{Results, Row, Unit};
 
-use crate::api::{config_maps, pods};
+use crate::objects::{config_maps, pods};
 use crate::load;
-use crate::report::row;
 use crate::scheduler::running;
 use crate::server::{Measured as _, Server};
 
+const METHOD: &str = "Callgrind counts the instructions of the server's threads for a request, without the kernel, \
+    the scheduler and most controllers.";
 const CONNECTIONS: usize = 8;
 /// Rounds are short, so that the server's periodic work misses most of them.
 const ROUNDS: usize = 7;
@@ -23,15 +24,16 @@ const ROUND_LEN: usize = 16;
 
 /// Each needs the objects of the earlier ones.
 const REQUESTS: [(&str, &str, fn(usize) -> (Method, String, Bytes)); 5] = [
-    ("configmaps", "create", |number| config_maps().write(Method::POST, number, "")),
+    ("configmaps", "create", |number| config_maps().create(number)),
     ("configmaps", "get", |number| (Method::GET, config_maps().one(number), Bytes::new())),
-    ("pods", "create", |number| pods().write(Method::POST, number, "")),
+    ("pods", "create", |number| pods().create(number)),
     ("pods", "bind", bind),
     ("pods", "patch_status", |number| (Method::PATCH, format!("{}/status", pods().one(number)), running(number))),
 ];
 
 /// Leaves a profile of each round in `profiles`, for `callgrind_annotate`.
-pub(crate) async fn run(skep: &Path, profiles: &Path) -> Result<()> {
+pub(crate) async fn run(skep: &Path, profiles: &Path, results: &mut Results) -> Result<()> {
+    results.method = vec![METHOD.to_owned()];
     std::fs::create_dir_all(profiles)?;
     let file = profiles.join("callgrind.out").display().to_string();
     let mut valgrind = Command::new("valgrind");
@@ -58,7 +60,7 @@ pub(crate) async fn run(skep: &Path, profiles: &Path) -> Result<()> {
             let total = text.lines().rev().find_map(|line| line.strip_prefix("totals:")).context("no totals")?;
             counts.push(total.trim().parse::<f64>()? / ROUND_LEN as f64);
         }
-        row(subject, &format!("{verb}_instructions"), Unit::Count, &counts);
+        results.rows.push(Row::new("skep", &format!("{verb}_instructions"), Unit::Count, counts).with("resource", subject));
     }
     control(&server, &["instrumentation", "off"])
 }

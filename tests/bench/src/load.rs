@@ -2,15 +2,38 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use bytes::Bytes;
 use http::Method;
 
 use crate::connection::Connection;
-use crate::report::LoadResult;
 use crate::server::Measured;
+
+/// The cost of many requests.
+pub(crate) struct LoadResult {
+    /// The duration of each request.
+    pub each: Vec<Duration>,
+    /// The time from the first to the last.
+    pub all: Duration,
+    /// The server's CPU time.
+    pub cpu: Duration,
+}
+
+impl LoadResult {
+    /// Requests per second.
+    pub(crate) fn rate(&self) -> f64 {
+        self.each.len() as f64 / self.all.as_secs_f64()
+    }
+}
+
+/// A percentile in milliseconds.
+pub(crate) fn percentile_ms(times: &mut [Duration], share: f64) -> f64 {
+    times.sort_unstable();
+    let at = (times.len() as f64 * share) as usize;
+    times.get(at.min(times.len().saturating_sub(1))).map_or(0.0, Duration::as_secs_f64) * 1e3
+}
 
 /// Sends the requests with these numbers, the last one excluded.
 pub(crate) async fn run(

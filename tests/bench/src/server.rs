@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use kube::client::ConfigExt;
-use kube::config::{AuthInfo, Config, KubeConfigOptions, Kubeconfig};
+use kube::config::{Config, KubeConfigOptions, Kubeconfig};
 use skep_testkit::{Netns, Process, wait_until};
 use tempfile::TempDir;
 
@@ -17,8 +17,11 @@ use crate::connection::Endpoint;
 /// The number of servers that this process has started. Each has its own network namespace.
 static STARTED: AtomicUsize = AtomicUsize::new(0);
 
+pub(crate) const MIB: f64 = 1024.0 * 1024.0;
+/// Time for a server to finish background work after startup or many writes.
+pub(crate) const IDLE_WAIT: Duration = Duration::from_secs(3);
 /// The advertised address.
-pub(crate) const ADVERTISE: &str = "192.0.2.1";
+const ADVERTISE: &str = "192.0.2.1";
 const WITHIN: Duration = Duration::from_secs(300);
 const KUBECONFIG: &str = "admin.kubeconfig";
 /// Clock ticks per second in the kernel's statistics (`USER_HZ`).
@@ -29,7 +32,7 @@ const GRACE: Duration = Duration::from_secs(20);
 pub(crate) struct Server {
     process: Process,
     config: Config,
-    netns: Netns,
+    _netns: Netns,
     dir: TempDir,
 }
 
@@ -61,29 +64,13 @@ impl Server {
         let ended = || fs::read_to_string(&log).unwrap_or_default();
         let kubeconfig = Kubeconfig::read_from(&kubeconfig).with_context(ended)?;
         let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
-        Ok(Self { process, config, netns, dir })
+        Ok(Self { process, config, _netns: netns, dir })
     }
 
     /// Connects with the administrator's certificate.
     pub(crate) fn endpoint(&self) -> Result<Endpoint> {
-        Self::endpoint_of(&self.config)
-    }
-
-    /// Connects with only a bearer token.
-    pub(crate) fn endpoint_with(&self, token: &str) -> Result<Endpoint> {
-        let mut config = self.config.clone();
-        config.auth_info = AuthInfo::default();
-        Ok(Endpoint { token: Some(token.to_owned()), ..Self::endpoint_of(&config)? })
-    }
-
-    fn endpoint_of(config: &Config) -> Result<Endpoint> {
-        let address = config.cluster_url.authority().context("the server has no address")?.to_string();
-        Ok(Endpoint::new(address, config.rustls_client_config()?))
-    }
-
-    /// The server's network namespace, which has the address [`ADVERTISE`].
-    pub(crate) fn netns(&self) -> &Netns {
-        &self.netns
+        let address = self.config.cluster_url.authority().context("the server has no address")?.to_string();
+        Ok(Endpoint::new(address, self.config.rustls_client_config()?))
     }
 
     /// The administrator's kubeconfig.

@@ -1,88 +1,135 @@
-//! The store alone, in this process: the minimum cost of a write for a caller and for a client.
+//! `skep store serve` and etcd in turns, through etcd's protocol.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+mod cluster;
+mod requests;
+mod watchers;
+
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
-use bytes::Bytes;
-use http::{Method, StatusCode};
-use http_body_util::BodyExt;
-use skep_raft::{Options, Store};
-use skep_store::{Compare, CompareOp, CompareTarget, Op, Storage, Txn};
+use anyhow::{Context, Result};
+use skep_benchmark::{Plot, PlotKind, Results, Turns, Unit, World, settings};
 
-use crate::server::{Server, cpu_of};
-use crate::{baseline, load};
+use self::cluster::{Cluster, Program};
+use self::requests::{Clients, Verb};
+use self::watchers::Watchers;
+use crate::load::percentile_ms;
+use crate::server::{MIB, Measured, memory};
 
-/// The cost of puts.
-pub(crate) struct Puts {
-    /// Puts per second.
-    pub rate: f64,
-    /// CPU time for each put.
-    pub cpu: Duration,
-}
+const METHOD: [&str; 4] = [
+    "`skep store serve` and etcd run as processes in the same temporary directory, and sync each write. They use \
+     default settings, except that etcd gets a faster gRPC-only port if it supports one. Clients and members \
+     use mutual TLS. The same gRPC client alternates between the two, and shares the CPUs \
+     with them.",
+    "Each client has one request in flight, and eight clients share a connection. A single client uses the leader, and \
+     multiple clients are spread over all members. Puts write new 8-byte keys with random 256-byte values. Gets are \
+     linearizable, and read one of the first 10,000 keys each. `_cpu` is the CPU time of all members per request.",
+    "10,000 watchers of one key share 100 streams. The next put is sent when all have received the last one. \
+     `put_beside_watchers_rate` is the rate of one client, for keys that none of them watches.",
+    "`rss` is the memory of a member after each round, when both have served the same requests; `rss_anon` leaves \
+     out mapped files. `failover_time` lasts from `kill -9` of the leader until another member acknowledges a put.",
+];
+/// The minimum for a 95% confidence interval.
+const ROUNDS: usize = 6;
+/// Numbers of clients, each with the puts and the gets of a turn.
+const LOADS: [(usize, usize, usize); 3] = [(1, 300, 1_000), (64, 6_000, 6_000), (512, 12_000, 10_000)];
+const WATCHERS: usize = 10_000;
+/// Changes that all watchers get in a turn, and puts of other keys.
+const CHANGES: usize = 10;
+const PUTS_BESIDE: usize = 100;
+/// Time for a subject to finish background work before the other one runs.
+const PAUSE: Duration = Duration::from_millis(200);
+/// Timeout after which a put is retried during an election.
+const ATTEMPT: Duration = Duration::from_millis(100);
+const WITHIN: Duration = Duration::from_secs(60);
 
-/// Puts values of a given size from concurrent callers. Each key must be new.
-pub(crate) async fn puts(callers: usize, count: u32, value_len: usize) -> Result<Puts> {
-    let dir = tempfile::tempdir()?;
-    let store = Store::open(Options::new(dir.path(), 1)).await?;
-    let next = Arc::new(AtomicUsize::new(0));
-    let value = Bytes::from(vec![b'x'; value_len]);
-    let (began, cpu) = (Instant::now(), cpu_of("self")?);
-    let tasks = (0..callers).map(|_| {
-        let (store, next, value) = (store.clone(), Arc::clone(&next), value.clone());
-        tokio::spawn(async move {
-            loop {
-                let number = next.fetch_add(1, Ordering::Relaxed);
-                if number >= count as usize {
-                    return anyhow::Ok(());
-                }
-                put(&store, number, value.clone()).await?;
-            }
-        })
-    });
-    for task in tasks.collect::<Vec<_>>() {
-        task.await??;
-    }
-    let puts = Puts { rate: f64::from(count) / began.elapsed().as_secs_f64(), cpu: (cpu_of("self")? - cpu) / count };
-    store.shutdown().await?;
-    Ok(puts)
-}
-
-/// The rate of the same puts from clients over TLS, which get the value back. They send `request`,
-/// whose content is ignored.
-pub(crate) async fn rate_of_clients(
-    server: &Server,
-    (clients, count): (usize, usize),
-    value_len: usize,
-    request: impl Fn(usize) -> (Method, String, Bytes) + Send + Sync + 'static,
-) -> Result<f64> {
-    let dir = tempfile::tempdir()?;
-    let store = Store::open(Options::new(dir.path(), 1)).await?;
-    let (next, value, puts) = (Arc::new(AtomicUsize::new(0)), Bytes::from(vec![b'x'; value_len]), store.clone());
-    let endpoint = baseline::serve(move |request| {
-        let (store, value, number) = (puts.clone(), value.clone(), next.fetch_add(1, Ordering::Relaxed));
-        async move {
-            let read = request.into_body().collect().await.is_ok();
-            let done = read && put(&store, number, value.clone()).await.is_ok();
-            let mut answer = baseline::answer(&value);
-            *answer.status_mut() = if done { StatusCode::CREATED } else { StatusCode::INTERNAL_SERVER_ERROR };
-            answer
+/// Measures both with one member, and with three.
+pub(crate) async fn run(skep: &Path, etcd: &Path, results: &mut Results) -> Result<()> {
+    results.method = METHOD.map(str::to_owned).into();
+    results.baseline = Some("etcd".to_owned());
+    for members in [1, 3] {
+        let mut subjects = Vec::new();
+        let mut world = World::new(settings([("members", members)]));
+        for program in [Program::Skep(skep.to_owned()), Program::Etcd(etcd.to_owned())] {
+            let cluster = Cluster::start(program, members).await?;
+            world.add(cluster.name(), "rss_idle", Unit::Mebibytes, memory_mib(&cluster, "VmRSS:")?);
+            let mut clients = Clients::new();
+            clients.fill(&cluster).await?;
+            subjects.push((cluster, clients));
         }
-    })
-    .await?;
-    let connections = endpoint.connect_all(clients).await?;
-    let rate = load::run(server, &connections, (0, count), request).await?.rate();
-    store.shutdown().await?;
-    Ok(rate)
+        let mut warm_up = World::default();
+        for turn in Turns::new(subjects.len(), ROUNDS, results.seed) {
+            let (cluster, clients) = &mut subjects[turn.subject];
+            let world = if turn.round.is_some() { &mut world } else { &mut warm_up };
+            measure(cluster, clients, world).await.with_context(|| cluster.describe())?;
+            tokio::time::sleep(PAUSE).await;
+        }
+        for turn in Turns::new(subjects.len(), ROUNDS, results.seed).filter(|turn| members > 1 && turn.round.is_some()) {
+            let (cluster, clients) = &mut subjects[turn.subject];
+            let time = fail_over(cluster, clients).await.with_context(|| cluster.describe())?;
+            world.add(cluster.name(), "failover_time", Unit::Seconds, time.as_secs_f64());
+        }
+        let plot = Plot::new(&format!("put-{members}"), "Puts", "put_rate", PlotKind::Against("clients".to_owned()));
+        results.plots.push(plot.at(world.settings.clone()));
+        results.add(world);
+    }
+    Ok(())
 }
 
-async fn put(store: &Store, number: usize, value: Bytes) -> Result<()> {
-    let key = Bytes::from(format!("/registry/core/configmaps/default/bench-{number}"));
-    let mut txn = Txn::default();
-    let target = CompareTarget::ModRevision(0);
-    txn.compare.push(Compare { key: key.clone(), target, op: CompareOp::Equal });
-    txn.success.push(Op::Put { key, value, lease: 0 });
-    ensure!(store.txn(txn).await?.succeeded, "the key exists already");
+/// One turn.
+async fn measure(cluster: &Cluster, clients: &mut Clients, world: &mut World) -> Result<()> {
+    let subject = cluster.name();
+    for (number, puts, gets) in LOADS {
+        let connections = cluster.connect(number).await?;
+        for (verb, name, count) in [(Verb::Put, "put", puts), (Verb::Get, "get", gets)] {
+            let mut load = clients.send(cluster, &connections, verb, count).await?;
+            let at = settings([("clients", number)]);
+            let mut add = |metric, unit, sample| world.add_at(subject, &format!("{name}_{metric}"), unit, &at, sample);
+            add("rate", Unit::PerSecond, load.rate());
+            add("cpu", Unit::Microseconds, load.cpu.as_secs_f64() * 1e6 / count as f64);
+            add("p99", Unit::Milliseconds, percentile_ms(&mut load.each, 0.99));
+        }
+    }
+
+    let leader = cluster.connect(1).await?;
+    let mut watchers = Watchers::start(cluster, WATCHERS).await?;
+    let (began, cpu) = (Instant::now(), cluster.cpu()?);
+    for _ in 0..CHANGES {
+        tokio::try_join!(clients.put(leader[0].clone(), watchers::KEY), watchers.wait_for_all())?;
+    }
+    let events = (CHANGES * WATCHERS) as f64;
+    world.add(subject, "watch_rate", Unit::PerSecond, events / began.elapsed().as_secs_f64());
+    world.add(subject, "watch_cpu", Unit::Microseconds, (cluster.cpu()? - cpu).as_secs_f64() * 1e6 / events);
+    let beside = clients.send(cluster, &leader, Verb::Put, PUTS_BESIDE).await?;
+    world.add(subject, "put_beside_watchers_rate", Unit::PerSecond, beside.rate());
+
+    world.add(subject, "rss", Unit::Mebibytes, memory_mib(cluster, "VmRSS:")?);
+    world.add(subject, "rss_anon", Unit::Mebibytes, memory_mib(cluster, "RssAnon:")?);
     Ok(())
+}
+
+/// The mean of the members.
+fn memory_mib(cluster: &Cluster, field: &str) -> Result<f64> {
+    let all: f64 = cluster.processes().iter().map(|process| memory(process.id(), field)).sum::<Result<_>>()?;
+    Ok(all / cluster.processes().len() as f64 / MIB)
+}
+
+/// Kills the leader, and waits until a put succeeds. Then starts that member again.
+async fn fail_over(cluster: &mut Cluster, clients: &Clients) -> Result<Duration> {
+    let leader = cluster.leader().await?;
+    let other = cluster.channel((leader + 1) % cluster.processes().len())?;
+    clients.put(other.clone(), watchers::KEY).await?;
+    cluster.kill(leader)?;
+    let began = Instant::now();
+    loop {
+        let next = tokio::time::Instant::now() + ATTEMPT;
+        if let Ok(Ok(())) = tokio::time::timeout_at(next, clients.put(other.clone(), watchers::KEY)).await {
+            break;
+        }
+        anyhow::ensure!(began.elapsed() < WITHIN, "no put succeeds without the former leader");
+        tokio::time::sleep_until(next).await;
+    }
+    let time = began.elapsed();
+    cluster.resume(leader).await?;
+    Ok(time)
 }

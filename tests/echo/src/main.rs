@@ -11,7 +11,6 @@ mod health;
 mod load;
 mod pause;
 mod serve;
-mod traffic;
 mod webhook;
 
 use anyhow::Result;
@@ -37,10 +36,6 @@ enum Verb {
     Connect(connect::Args),
     /// Query DNS servers in turn, and print rates and percentiles as JSON.
     Dns(dns::Args),
-    /// Receive benchmark traffic on one port.
-    TrafficServe(traffic::ServeArgs),
-    /// Send benchmark traffic to a host, and print the throughput as JSON.
-    Traffic(traffic::Args),
     /// Answer admission and conversion reviews, and print a line for each.
     Webhook(webhook::Args),
     /// Sleep until terminated, to hold a pod's namespaces.
@@ -54,8 +49,6 @@ async fn main() -> Result<()> {
         Verb::Load(args) => load::run(&args).await,
         Verb::Connect(args) => connect::run(&args).await,
         Verb::Dns(args) => dns::run(&args),
-        Verb::TrafficServe(args) => traffic::serve(&args),
-        Verb::Traffic(args) => traffic::run(&args),
         Verb::Webhook(args) => webhook::run(args).await,
         Verb::Pause => pause::run().await,
     }

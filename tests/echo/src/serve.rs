@@ -39,9 +39,6 @@ pub(crate) struct Args {
     /// Milliseconds to keep serving after SIGTERM, while clients move elsewhere.
     #[arg(long, default_value_t = 1500)]
     drain_ms: u64,
-    /// Milliseconds that an HTTP request takes. Requests are then answered one at a time.
-    #[arg(long, default_value_t = 0)]
-    busy_ms: u64,
 }
 
 /// The body of a response.
@@ -81,17 +78,12 @@ pub(crate) async fn drained(terminate: &mut tokio::signal::unix::Signal, drain_m
 }
 
 async fn serve_http(listener: TcpListener, args: Arc<Args>) {
-    let worker = Arc::new(tokio::sync::Mutex::new(()));
     loop {
         let Ok((stream, client)) = listener.accept().await else { continue };
-        let (args, worker) = (Arc::clone(&args), Arc::clone(&worker));
+        let args = Arc::clone(&args);
         tokio::spawn(async move {
-            let (args, worker) = (&args, &worker);
+            let args = &args;
             let service = service_fn(|request| async move {
-                if args.busy_ms > 0 {
-                    let _turn = worker.lock().await;
-                    tokio::time::sleep(Duration::from_millis(args.busy_ms)).await;
-                }
                 Ok::<_, Infallible>(answer(args, client, &request))
             });
             // A client that disconnects mid-request is not an error.

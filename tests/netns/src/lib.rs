@@ -21,7 +21,6 @@ mod plant;
 mod probe;
 mod service;
 mod tun;
-mod urgent;
 mod world;
 
 pub use budget::{Budget, budgets};
@@ -29,12 +28,11 @@ pub use churn::{Churn, Churned};
 pub use client::{ask, call, call_at, call_from, call_often, datagrams, datagrams_at, there_and_back};
 pub use crafted::Crafted;
 pub use plant::{
-    delete_element, detach, drop_all, forget_flows, ignore_sock_ops, let_all_connect, rewriter, write_element,
+    delete_element, detach, drop_all, forget_flows, let_all_connect, rewriter, write_element,
     xdp_pass_all,
 };
 pub use probe::{Try, try_all};
 pub use service::{backend, cluster_ip, node_port, service};
 pub use skep_topology::*;
 pub use tun::connect_tun;
-pub use urgent::take_cpu;
 pub use world::{CLIENT, NODE, Pod, World, ask_udp, call_tcp, counter, udp_socket};

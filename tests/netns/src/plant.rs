@@ -174,15 +174,6 @@ pub fn let_all_connect(cgroup: &Path) -> io::Result<OwnedFd> {
     attach_idle(cgroup, CGROUP_SOCK_ADDR, CONNECT4)
 }
 
-/// As [`let_all_connect`], for the events of TCP sockets. It shows what the hook itself costs.
-///
-/// # Errors
-/// The kernel returns an error.
-pub fn ignore_sock_ops(cgroup: &Path) -> io::Result<OwnedFd> {
-    const SOCK_OPS: u64 = 13;
-    const CGROUP_SOCK_OPS: u64 = 3;
-    attach_idle(cgroup, SOCK_OPS, CGROUP_SOCK_OPS)
-}
 
 /// Attaches a program of a type that does nothing.
 fn attach_idle(cgroup: &Path, kind: u64, hook: u64) -> io::Result<OwnedFd> {

@@ -6,8 +6,7 @@
 
 use std::fmt::Write as _;
 
-use super::MASQUERADE_MARK;
-use crate::catalog::{PORT, Service};
+use crate::catalog::{MASQUERADE_MARK, PORT, Service};
 use crate::family::{Family, FamilyExt as _};
 
 /// The chains that every node has, and how packets get there. Written once.

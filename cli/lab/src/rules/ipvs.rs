@@ -7,8 +7,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 
-use super::MASQUERADE_MARK;
-use crate::catalog::{PORT, Service};
+use crate::catalog::{MASQUERADE_MARK, PORT, Service};
 use crate::family::{Family, FamilyExt as _};
 use crate::tool::Batch;
 

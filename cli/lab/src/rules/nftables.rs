@@ -5,8 +5,7 @@
 
 use std::fmt::Write as _;
 
-use super::MASQUERADE_MARK;
-use crate::catalog::{PORT, Service};
+use crate::catalog::{MASQUERADE_MARK, PORT, Service};
 use crate::family::{Family, FamilyExt as _};
 
 /// An element of a map is written in a command for at most this many, because `nft` takes more time

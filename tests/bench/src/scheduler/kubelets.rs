@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::workload::node_name;
-use crate::api::PODS;
+use crate::objects::PODS;
 use crate::connection::{Connection, Endpoint};
 
 pub(super) const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";

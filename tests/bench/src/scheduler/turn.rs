@@ -15,14 +15,12 @@ use skep_benchmark::Unit;
 use skep_testkit::Process;
 use tokio::task::JoinSet;
 
-use super::Measurement;
 use super::kubelets::{Kubelets, LEASES, lease};
 use super::workload::{PRIORITY, Scenario, Workload, node, node_name, pod_name};
-use crate::api::{IDLE_WAIT, PODS};
+use crate::objects::PODS;
 use crate::connection::Connection;
-use crate::report::percentile_ms;
-use crate::server::{Measured as _, Server, cpu_of, memory};
-use crate::{MIB, load};
+use crate::load::{self, percentile_ms};
+use crate::server::{IDLE_WAIT, MIB, Measured as _, Server, cpu_of, memory};
 
 const NODES: &str = "/api/v1/nodes";
 const SCHEDULER_LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-scheduler";
@@ -31,6 +29,9 @@ const SETUP_WITHIN: Duration = Duration::from_secs(180);
 /// Duration of the latency measurement.
 const LATENCY_SECONDS: f64 = 3.0;
 const CHURN_EVERY: Duration = Duration::from_millis(50);
+
+/// Name, unit and value of a metric in one round.
+type Measurement = (&'static str, Unit, f64);
 
 /// Measures our scheduler, or the kube-scheduler `peer`. It is stopped after `within`.
 pub(super) async fn measure(
@@ -65,7 +66,6 @@ pub(super) async fn measure(
     let rate = bound as f64 / (end - began).as_secs_f64();
     let mut measurements = vec![
         ("pods_rate", Unit::PerSecond, rate),
-        ("pods_bound", Unit::Count, bound as f64),
         ("pod_cpu", Unit::Microseconds, (cpu()? - cpu_before).as_secs_f64() * 1e6 / bound as f64),
     ];
     if is_done && workload.scenario == Scenario::Plain {

@@ -7,8 +7,7 @@ use skep_etcd::etcdserverpb::{PutRequest, RangeRequest};
 use tonic::transport::Channel;
 
 use super::cluster::Cluster;
-use crate::load;
-use crate::report::LoadResult;
+use crate::load::{self, LoadResult};
 
 const VALUE_BYTES: usize = 256;
 /// Values are slices of this many random bytes, so that adjacent values do not compress.

@@ -23,8 +23,6 @@ pub(super) struct Client<S>(BufReader<S>);
 #[derive(Debug)]
 pub(super) struct Response {
     pub(super) status: u16,
-    /// The header lines, in lower case.
-    pub(super) head: String,
     pub(super) body: String,
 }
 
@@ -57,11 +55,7 @@ impl<S: Read + Write> Client<S> {
     }
 
     pub(super) fn get(&mut self, host: &str, path: &str) -> Result<Response> {
-        self.send(&format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n"))
-    }
-
-    /// Sends a whole request, and reads the response.
-    pub(super) fn send(&mut self, request: &str) -> Result<Response> {
+let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n");
         self.0.get_mut().write_all(request.as_bytes())?;
         let status = self.line()?.split(' ').nth(1).context("no status")?.parse()?;
         let (mut head, mut body) = (String::new(), Vec::new());
@@ -78,7 +72,7 @@ impl<S: Read + Write> Client<S> {
             has_chunks = self.0.by_ref().take(length).read_to_end(&mut body)? > 0;
             self.line()?;
         }
-        Ok(Response { status, head, body: String::from_utf8(body)? })
+        Ok(Response { status, body: String::from_utf8(body)? })
     }
 
     fn line(&mut self) -> Result<String> {

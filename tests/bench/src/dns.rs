@@ -4,21 +4,18 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 use serde_json::json;
-use skep_benchmark::{Aim, Plot, PlotKind, Results, Row, Unit, settings};
-use skep_testkit::cluster::{Cluster, NODE};
+use skep_benchmark::{Plot, PlotKind, Results, Row, Unit, settings};
+use skep_testkit::cluster::{Artifacts, Cluster, NODE};
+use skep_testkit::{Process, stop_on_signals, stopping, wait_until};
 
-use crate::build::Profile;
-use crate::cluster;
-use crate::demo::poll;
-use crate::shell::say;
-use crate::up;
-
+const METHOD: &str = "One pod resolves the names of 1,000 Services. All servers run on its node, and have the same \
+    records. `outstanding` is the number of queries in flight.";
 /// The number of Services, and the pattern of their names.
 const NAMES: usize = 1_000;
 const PATTERN: &str = "web-{}.default.svc.cluster.local";
@@ -31,15 +28,6 @@ const WITHIN: Duration = Duration::from_secs(120);
 /// Numbers of outstanding queries: 32 saturates the servers, and 1 measures lookup latency.
 const OUTSTANDING: [u16; 2] = [32, 1];
 
-/// A peer DNS server, killed on drop.
-struct Other(Child);
-
-impl Drop for Other {
-    fn drop(&mut self) {
-        let _ended = self.0.kill().and_then(|()| self.0.wait());
-    }
-}
-
 #[derive(Deserialize)]
 struct Measured {
     server: SocketAddr,
@@ -49,10 +37,10 @@ struct Measured {
     lost: usize,
 }
 
-pub(crate) fn run(profile: Profile, results: &mut Results) -> Result<()> {
-    up::stop_on_signals()?;
-    let cluster = cluster::start("bench", ([127, 0, 0, 1], 0).into(), profile)?;
-    say(&format!("creating {NAMES} Services"));
+pub(crate) fn run(artifacts: &Artifacts, results: &mut Results) -> Result<()> {
+    stop_on_signals()?;
+    let cluster = Cluster::start("bench", artifacts, ([127, 0, 0, 1], 0).into())?;
+    eprintln!("creating {NAMES} Services");
     let addresses = create_services(&cluster)?;
     let directory = tempfile::tempdir()?;
     let _others = [
@@ -65,7 +53,7 @@ pub(crate) fn run(profile: Profile, results: &mut Results) -> Result<()> {
         ("unbound", SocketAddr::from((NODE, UNBOUND_PORT))),
     ];
     for outstanding in OUTSTANDING {
-        say(&format!("queries from one pod, {outstanding} at a time"));
+        eprintln!("queries from one pod, {outstanding} at a time");
         let measured = measure(&cluster, &servers.map(|(_, server)| server), outstanding)?;
         for (name, server) in servers {
             let mut add = |metric: &str, unit: Unit, value: fn(&Measured) -> f64| {
@@ -80,10 +68,9 @@ pub(crate) fn run(profile: Profile, results: &mut Results) -> Result<()> {
     }
     let busy = || settings([("outstanding", OUTSTANDING[0])]);
     results.baseline = Some(DNSMASQ.to_owned());
-    results.aims = vec![
-        Aim::new("skep", "queries").over(DNSMASQ).at(busy()).at_least(1.5),
-        Aim::new("skep", "query_p99").over(DNSMASQ).at(busy()).at_most(0.5),
-    ];
+    results.method = vec![METHOD.to_owned()];
+    results.host.add_tool(DNSMASQ, "--version");
+    results.host.add_tool("unbound", "-V");
     results.plots = vec![
         Plot::new("queries", "Queries per second from one busy pod", "queries", PlotKind::Bars).at(busy()),
         Plot::new("times", "Lookup latency for one busy pod", "query", PlotKind::Quantiles).at(busy()),
@@ -109,17 +96,17 @@ fn create_services(cluster: &Cluster) -> Result<Vec<(String, String)>> {
     Ok(all)
 }
 
-fn dnsmasq(cluster: &Cluster, directory: PathBuf, names: &[(String, String)]) -> Result<Other> {
+fn dnsmasq(cluster: &Cluster, directory: PathBuf, names: &[(String, String)]) -> Result<Process> {
     let hosts = directory.join("hosts");
     fs::write(&hosts, names.iter().map(|(name, ip)| format!("{ip} {name}\n")).collect::<String>())?;
     let mut command = cluster.on_node("dnsmasq")?;
     command.args(["--keep-in-foreground", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--user=root"]);
     command.args([&format!("--addn-hosts={}", hosts.display()), &format!("--port={DNSMASQ_PORT}")]);
     command.args([&format!("--listen-address={NODE}"), "--bind-interfaces", "--local=/cluster.local/", "--pid-file="]);
-    start(&mut command, "dnsmasq-base")
+    start(&mut command)
 }
 
-fn unbound(cluster: &Cluster, directory: PathBuf, names: &[(String, String)]) -> Result<Other> {
+fn unbound(cluster: &Cluster, directory: PathBuf, names: &[(String, String)]) -> Result<Process> {
     let config = directory.join("unbound.conf");
     let data: String = names.iter().map(|(name, ip)| format!("  local-data: \"{name}. 5 IN A {ip}\"\n")).collect();
     let text = format!(
@@ -128,12 +115,11 @@ fn unbound(cluster: &Cluster, directory: PathBuf, names: &[(String, String)]) ->
          local-zone: \"cluster.local.\" static\n{data}remote-control:\n  control-enable: no\n"
     );
     fs::write(&config, text)?;
-    start(cluster.on_node("unbound")?.arg("-c").arg(&config), "unbound")
+    start(cluster.on_node("unbound")?.arg("-c").arg(&config))
 }
 
-fn start(command: &mut Command, package: &str) -> Result<Other> {
-    let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
-    child.map(Other).with_context(|| format!("apt-get install --no-install-recommends {package}"))
+fn start(command: &mut Command) -> Result<Process> {
+    Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()), Duration::ZERO)
 }
 
 /// Runs the client in a pod.
@@ -144,10 +130,12 @@ fn measure(cluster: &Cluster, servers: &[SocketAddr], outstanding: u16) -> Resul
     args.extend([format!("--names={NAMES}"), format!("--outstanding={outstanding}")]);
     args.extend(servers.iter().map(|server| format!("--server={server}")));
     cluster.kubectl(&args.iter().map(String::as_str).collect::<Vec<_>>())?;
-    let text = poll("the client pod", WITHIN, || {
+    wait_until("the client pod", WITHIN, || {
+ensure!(!stopping(), "interrupted");
         let phase = cluster.kubectl(&["get", "pod", &name, "-o", "jsonpath={.status.phase}"])?;
         ensure!(phase != "Failed", "the pod failed: {}", cluster.kubectl(&["logs", &name])?);
-        if phase == "Succeeded" { cluster.kubectl(&["logs", &name]).map(Some) } else { Ok(None) }
-    })?;
+Ok(phase == "Succeeded")
+})?;
+let text = cluster.kubectl(&["logs", &name])?;
     serde_json::from_str(text.trim()).with_context(|| format!("parse {text}"))
 }

@@ -10,10 +10,9 @@ use rustls::client::Resumption;
 use serde::Deserialize;
 
 use super::client::{self, Client};
-use super::lab::{CHAIN, Lab};
+use super::lab::{CHAIN, Lab, read};
 use super::proxies::Proxy;
 use super::route;
-use crate::shell::read;
 
 const HANDSHAKE_CLIENTS: usize = 16;
 /// Requests the hosts and paths in a file in turn, and prints a [`Load`].

@@ -10,14 +10,13 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use nix::unistd::{SysconfVar, sysconf};
 use serde_json::{Value, json};
-use skep_testkit::Process;
+use skep_testkit::{Process, wait_until};
 
 use super::client::{self, Client};
 use super::lab::{CHAIN, KEY, Lab};
-use super::{HAPROXY, NGINX, PEER, PREFIXES_PER_HOST, route};
-use crate::demo::poll;
+use super::{HAPROXY, NGINX, PREFIXES_PER_HOST, route};
+use crate::server::cpu_of;
 
 const WITHIN: Duration = Duration::from_secs(60);
 /// Long enough for the backend's master process to stop its workers.
@@ -36,24 +35,19 @@ pub(super) struct Proxy {
 
 impl Proxy {
     /// The CPU time of all its threads, in user mode and in the kernel.
-    pub(super) fn cpu_us(&self) -> Result<[f64; 2]> {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", self.process.id()))?;
-        let tick_us = 1e6 / sysconf(SysconfVar::CLK_TCK)?.context("no clock tick")? as f64;
-        // `utime` and `stime` are the fields 14 and 15, and the name is field 2.
-        let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(2);
-        let times: Vec<f64> = fields.filter_map(|ticks| Some(ticks.parse::<f64>().ok()? * tick_us)).collect();
-        times.try_into().ok().with_context(|| format!("parse {stat}"))
-    }
+pub(super) fn cpu(&self) -> Result<Duration> {
+cpu_of(&self.process.id().to_string())
+}
 
     /// Waits until the last route leads to the backend.
     fn ready(mut self, lab: &Lab) -> Result<Proxy> {
         let (host, prefix) = route(self.routes - 1);
         let response = lab.on_load_cpus(|| {
-            let tcp = poll(&format!("{} to listen", self.name), WITHIN, || match self.process.try_wait()? {
+            wait_until(&format!("{} to listen", self.name), WITHIN, || match self.process.try_wait()? {
                 Some(status) => bail!("{} exited with {status}", self.name),
-                None => Ok(client::connect(self.plain).ok()),
+                None => Ok(client::connect(self.plain).is_ok()),
             })?;
-            Client::new(tcp).get(&host, &format!("{prefix}/small"))
+            Client::new(client::connect(self.plain)?).get(&host, &format!("{prefix}/small"))
         });
         let response = response.with_context(|| format!("send a first request to {}", self.name))?;
         ensure!(response.body == SMALL_BODY, "{} responded with {response:?}", self.name);
@@ -78,8 +72,8 @@ pub(super) fn backend(lab: &Lab) -> Result<Proxy> {
 }
 
 /// Starts our proxy, and sends it what the node daemon would: see `node/proxy/src/protocol.rs`.
-pub(super) fn skep(lab: &Lab, name: &'static str, binary: &Path, backend: SocketAddr, routes: usize) -> Result<Proxy> {
-    let ([plain, tls], directory) = (addresses(), lab.path(&format!("{name}-{routes}")));
+pub(super) fn skep(lab: &Lab, binary: &Path, backend: SocketAddr, routes: usize) -> Result<Proxy> {
+    let ([plain, tls], directory) = (addresses(), lab.path(&format!("skep-{routes}")));
     fs::create_dir(&directory)?;
     let socket = |port: u16| json!({"gateway": "default/front", "port": port});
     let listeners = [80, 443].map(|port| json!({"socket": socket(port), "hostname": "", "tls": port == 443}));
@@ -107,7 +101,7 @@ pub(super) fn skep(lab: &Lab, name: &'static str, binary: &Path, backend: Socket
     let mut process = spawn(lab, &mut command)?;
     let input = process.child().stdin.as_mut().context("no pipe to the proxy")?;
     lines.iter().try_for_each(|line| input.write_all(format!("{line}\n").as_bytes())).context("configure skep")?;
-    Proxy { name, routes, plain, tls, process }.ready(lab)
+    Proxy { name: "skep", routes, plain, tls, process }.ready(lab)
 }
 
 pub(super) fn nginx(lab: &Lab, backend: SocketAddr, routes: usize) -> Result<Proxy> {
@@ -175,12 +169,6 @@ pub(super) fn haproxy(lab: &Lab, backend: SocketAddr, routes: usize) -> Result<P
     let mut command = Command::new(HAPROXY);
     command.args(["-db", "-f"]).arg(lab.write(&format!("haproxy-{routes}.cfg"), config)?);
     Proxy { name: HAPROXY, routes, plain, tls, process: spawn(lab, &mut command)? }.ready(lab)
-}
-
-pub(super) fn peer(lab: &Lab, binary: &Path, backend: SocketAddr) -> Result<Proxy> {
-    let [plain, tls] = addresses();
-    let process = spawn(lab, Command::new(binary).args([plain.to_string(), backend.to_string()]))?;
-    Proxy { name: PEER, routes: 1, plain, tls, process }.ready(lab)
 }
 
 fn nginx_command(lab: &Lab, name: &str, main: &str, http: &str) -> Result<Command> {

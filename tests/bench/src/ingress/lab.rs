@@ -10,13 +10,10 @@ use nix::unistd::Pid;
 use skep_testkit::Netns;
 use tempfile::TempDir;
 
-use crate::shell::read;
-
 const NETNS: &str = "skep-bench-ingress";
 /// The certificate and its key. HAProxy finds the key by this name.
 pub(super) const CHAIN: &str = "tls.pem";
 pub(super) const KEY: &str = "tls.pem.key";
-const PACKAGES: &str = "nginx haproxy wrk nghttp2-client openssl";
 const THIS_THREAD: Pid = Pid::from_raw(0);
 
 pub(super) struct Lab {
@@ -29,10 +26,6 @@ pub(super) struct Lab {
 impl Lab {
     /// Creates the namespace, and a certificate for the host of the first route.
     pub(super) fn create() -> Result<Lab> {
-        for tool in ["nginx", "haproxy", "wrk", "h2load", "openssl"] {
-            let started = Command::new(tool).arg("-h").output();
-            started.with_context(|| format!("start {tool}: apt-get install --no-install-recommends {PACKAGES}"))?;
-        }
         let allowed = sched_getaffinity(THIS_THREAD)?;
         let mut load_cpus: Vec<usize> = (0..CpuSet::count()).filter(|cpu| allowed.is_set(*cpu) == Ok(true)).collect();
         ensure!(load_cpus.len() >= 2, "the benchmark needs two CPUs");
@@ -81,4 +74,11 @@ impl Lab {
             f()
         })?
     }
+}
+
+/// Runs a command to completion, and returns its stdout.
+pub(super) fn read(command: &mut Command) -> Result<String> {
+    let output = command.output().with_context(|| format!("start {command:?}"))?;
+    ensure!(output.status.success(), "{command:?} failed: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8(output.stdout)?)
 }
