@@ -16,6 +16,10 @@ use crate::stale::PodNamespaces;
 
 /// A search for open connections is followed by a pause of this many times its duration.
 const SCAN_PAUSE: u32 = 3;
+/// The time in which a node checks which UDP ports of Services that scale to zero have received
+/// datagrams. For further ports, those that a policy drops count as use too.
+#[doc(alias = "limit")]
+const DELIVERIES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a node remembers between the controller's requests.
 #[derive(Default)]
@@ -59,12 +63,15 @@ pub(crate) fn observe_activity(
         std::thread::sleep(scans.next.map(|next| next.saturating_duration_since(Instant::now())).unwrap_or_default());
         let pods: Vec<_> = pods.borrow().iter().map(|pod| (pod.netns.clone(), pod.host_ifname.clone())).collect();
         let (began, ports) = (Instant::now(), tracked.iter().flatten().flat_map(|one| &one.ports));
-        used = kernel.services_in_use(&pods)?;
+        used = kernel.services_in_use(&pods).inspect_err(|error| {
+            let error = error as &dyn std::error::Error;
+            tracing::warn!(error, "failed to list open connections; no Service scales to zero");
+        })?;
         ports.clone().filter(|(id, _)| used.open.contains(id)).for_each(|(id, _)| last_used.touch(*id));
         let mut udp = ports.filter(|(_, spec)| spec.protocol == Protocol::Udp).peekable();
         if udp.peek().is_some() {
             let deliveries = kernel.deliveries()?;
-            for (id, spec) in udp {
+            for (id, spec) in udp.take_while(|_| began.elapsed() < DELIVERIES_TIMEOUT) {
                 let has_socket = used.open.contains(id) || used.diverted.contains(id);
                 let backends: Vec<_> = spec.backends.iter().filter(|_| !has_socket).map(|it| it.address).collect();
                 let unchanged = scans.unchanged(*id, &backends, began);
