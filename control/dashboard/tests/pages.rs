@@ -134,6 +134,30 @@ async fn users_see_only_what_they_may_list() {
 }
 
 #[tokio::test]
+async fn services_beyond_the_first_chunk_are_found_by_name_type_address_and_port() {
+    let test = Test::start().await;
+    test.create("/api/v1/namespaces", &json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "blue"}})).await;
+    let create = async |name: String, spec: Value| {
+        let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
+        test.create("/api/v1/namespaces/blue/services", &service).await
+    };
+    for batch in 0..25 {
+        let filler = |number| create(format!("filler-{batch}-{number}"), json!({"clusterIP": "None"}));
+        futures::future::join_all((0..20).map(filler)).await;
+    }
+    let wanted = create("wanted-one".to_owned(), json!({"type": "NodePort", "ports": [{"port": 5432}]})).await;
+    for text in ["WANTED", "nodeport", wanted["spec"]["clusterIP"].as_str().unwrap(), "5432"] {
+        let path = format!("/ui/services?namespace=blue&q={text}");
+        let page = test.wait_for(&admin(), &path, "wanted-one").await;
+        assert!(!page.contains("filler"), "{text}: {page}");
+        let (_, refused) = test.get(UserInfo::authenticated("jane", &[]), &path).await;
+        assert!(!refused.contains("wanted-one"), "{text}: {refused}");
+    }
+    // Only the rendered rows have this word.
+    test.wait_for(&admin(), "/ui/services?kind=services&q=none", "No services with this text").await;
+}
+
+#[tokio::test]
 async fn only_own_pages_can_change_something() {
     let test = Test::start().await;
     test.pod("default", "web").await;

@@ -83,8 +83,8 @@ impl<T> Scan<T> {
         &self.0.get_or_insert_with(timed).0
     }
 
-    fn expire(&mut self) {
-        self.0.take_if(|(_, start, ttl)| start.elapsed() > *ttl);
+    fn expire(&mut self, now: Instant) {
+        self.0.take_if(|(_, start, ttl)| now.saturating_duration_since(*start) > *ttl);
     }
 }
 
@@ -316,7 +316,7 @@ impl Reader {
     /// Resolves everything again, because pods and services may have changed.
     fn refresh(&mut self, datapath: &Datapath, kernel: &Inspector) {
         (self.decoder.names.services, self.decoder.names.pods) = Default::default();
-        self.decoder.names.cluster_ips.expire();
+        self.decoder.names.cluster_ips.expire(Instant::now());
         self.refreshed = Instant::now();
         let by_pod = self.watchers.slots().watchers.iter().flatten().any(|one| !one.wanted.pod.is_empty());
         if by_pod {
@@ -325,7 +325,7 @@ impl Reader {
         let mut slots = self.watchers.slots();
         let mut changed = false;
         for watcher in slots.watchers.iter_mut().flatten() {
-            watcher.backends.expire();
+            watcher.backends.expire(Instant::now());
             // If the pod or Service is gone, the filter stays until there is a new one.
             let Ok(mut watch) = filter(&watcher.wanted, kernel, &self.decoder.sources) else { continue };
             watch.netns = netns_of(&watch, kernel, &self.decoder.names.netns);
@@ -481,6 +481,24 @@ fn protocol(number: u8) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_scan_is_repeated_only_after_a_multiple_of_its_duration() {
+        let (mut scan, before, mut took) = (Scan::default(), Instant::now(), Duration::ZERO);
+        scan.get(|| {
+            let start = Instant::now();
+            while took < Duration::from_micros(100) {
+                took = start.elapsed();
+            }
+            "first"
+        });
+        // The scan's own measurement lies between these two, however slow the machine is.
+        let [early, late] = [took.saturating_mul(SCAN_PAUSE), before.elapsed().saturating_mul(SCAN_PAUSE + 2)];
+        for (passed, expected) in [(early, "first"), (late, "second")] {
+            scan.expire(before.checked_add(passed).unwrap());
+            assert_eq!(*scan.get(|| "second"), expected);
+        }
+    }
 
     #[test]
     fn verdicts_are_named() {

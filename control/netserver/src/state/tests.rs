@@ -8,6 +8,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
 use proptest::prelude::*;
+use prost::Message as _;
 use serde_json::{Value, json};
 use skep_apiserver::ObjectChange;
 use skep_netmodel::reference::{self, Cluster, Party, Target};
@@ -227,22 +228,24 @@ fn address(pod: &Pod) -> Option<IpAddr> {
     pod.status.as_ref()?.pod_ips.as_ref()?.first()?.ip.parse().ok()
 }
 
-#[test]
-fn a_replaced_endpoint_takes_a_tenth_of_the_bytes_unless_the_node_is_older_or_far_behind() {
-    let mut world = World::default();
-    let [current, slow, stalled, older] = ["current", "slow", "stalled", "older"].map(|it| (it, world.join(it)));
-    let replace = |world: &mut World, count: u32| {
+/// Writes a slice of 100 endpoints, of which the first `count` have been replaced.
+fn replace(world: &mut World, count: u32) {
         let endpoint = |at| json!({"addresses": [format!("10.42.{}.{at}", u8::from(at < count))], "nodeName": "n"});
         let meta = json!({"labels": {"kubernetes.io/service-name": "checkout"},
             "annotations": {"endpoints.kubernetes.io/last-change-trigger-time": "2027-01-01T00:00:00Z"}});
         let endpoints = Vec::from_iter((0..100_u32).map(endpoint));
         let slice = json!({"metadata": meta, "addressType": "IPv4", "ports": [{"port": 80}], "endpoints": endpoints});
         world.write(SLICES, "production/checkout-x7k2p", slice);
-    };
+    }
+
+#[test]
+fn a_replaced_endpoint_takes_a_tenth_of_the_bytes_unless_the_node_is_older_or_far_behind() {
+    let mut world = World::default();
+    let [current, slow, stalled, older] = ["current", "slow", "stalled", "older"].map(|it| (it, world.join(it)));
     let sent = |world: &mut World, (name, replica): &(&str, Replica)| {
         let (entries, commit) = world.state.flush(hash(name), 1).unwrap();
         replica.apply(entries.clone(), &commit).unwrap();
-        prost::Message::encoded_len(&skep_netstream::v1::Update { entries, commit: Some(commit) })
+        skep_netstream::v1::Update { entries, commit: Some(commit) }.encoded_len()
     };
     replace(&mut world, 0);
     for node in [&current, &slow, &stalled, &older] {
@@ -259,6 +262,48 @@ fn a_replaced_endpoint_takes_a_tenth_of_the_bytes_unless_the_node_is_older_or_fa
         }
     }
     assert_eq!(sent(&mut world, &stalled), whole);
+}
+
+/// `FollowRequest` and `Entry` as versions without patches know them.
+#[derive(prost::Message)]
+struct OlderRequest {
+    #[prost(uint64, tag = "1")]
+    revision: u64,
+    #[prost(fixed64, tag = "2")]
+    digest: u64,
+}
+
+#[derive(prost::Message)]
+struct OlderEntry {
+    /// Without it, an older node deletes the slice.
+    #[prost(bytes = "vec", optional, tag = "4")]
+    value: Option<Vec<u8>>,
+}
+
+#[test]
+fn a_stream_resumes_with_whole_slices_if_either_end_is_older() {
+    let mut world = World::default();
+    let (replica, mut version) = (world.join("a"), 0);
+    for is_older in [false, true, false] {
+        let (revision, digest) = replica.position();
+        let mut hello = FollowRequest { revision, digest, partial: None, accepts_patches: true }.encode_to_vec();
+        if is_older {
+            // This is all that an older server reads, and all that an older node sends.
+            let known = OlderRequest::decode(&hello[..]).unwrap();
+            assert_eq!((known.revision, known.digest), (revision, digest));
+            hello = known.encode_to_vec();
+        }
+        let follower = Follower::new(1, FollowRequest::decode(&hello[..]).unwrap(), CancellationToken::new());
+        world.state.connect(hash("a"), follower);
+        for is_first in [true, false, false] {
+            version += 1;
+            replace(&mut world, version);
+            let (entries, commit) = world.state.flush(hash("a"), 1).unwrap();
+            let has_value = entries.iter().map(|entry| OlderEntry::decode(&entry[..]).unwrap().value.is_some());
+            assert_eq!(Vec::from_iter(has_value), [is_older || is_first], "version {version}");
+            replica.apply(entries, &commit).unwrap();
+        }
+    }
 }
 
 proptest! {

@@ -114,12 +114,20 @@ fn services_do_what_conformance_asks() -> Result<()> {
 #[test]
 fn nodes_replace_single_endpoints_of_a_large_service() -> Result<()> {
     let test = TestFleet::in_turn()?;
-    test.apply(&service("large", "{ports: [{port: 80}]}"))?;
+    let tiered = json!({"service.skep.io/backup": "spare", "service.skep.io/slow-start-seconds": "3600"});
+    [json!({}), tiered].iter().try_for_each(|annotations| replace_single_endpoints(&test, annotations))
+}
+
+fn replace_single_endpoints(test: &TestFleet, annotations: &serde_json::Value) -> Result<()> {
+    let large = json!({"apiVersion": "v1", "kind": "Service", "spec": {"ports": [{"port": 80}]},
+        "metadata": {"name": "large", "annotations": annotations}});
+    test.apply(&large.to_string())?;
     for first in (1..=5).rev() {
         let address = |offset: u8| format!("198.18.0.{}", first + offset);
         let endpoints = Vec::from_iter((0..200).map(|offset| json!({"addresses": [address(offset)]})));
         let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
-            "metadata": {"name": "large", "labels": {"kubernetes.io/service-name": "large"}},
+            "metadata": {"name": "large", "labels": {"kubernetes.io/service-name": "large"},
+                "annotations": {"service.skep.io/weights": "198.18.0.50=300"}},
             "ports": [{"port": 80}], "endpoints": endpoints});
         test.apply(&slice.to_string())?;
         for node in NODES {
@@ -127,7 +135,7 @@ fn nodes_replace_single_endpoints_of_a_large_service() -> Result<()> {
             wait_until("the new endpoint", WITHIN, || {
                 let shown = test.fleet.net(node, &["service", "get", "default/large"]).unwrap_or_default();
                 found = [0, 100, 200].map(|offset| shown.find(&format!("{}:80", address(offset))));
-                Ok(found[0].is_some())
+                Ok(found[0].is_some() && shown.contains(&format!("{}:80", address(199))))
             })?;
             let [new, kept, removed] = found;
             ensure!(kept.is_some() && removed.is_none(), "{node}: {found:?}");
