@@ -85,9 +85,12 @@ impl Claims {
 
     /// Returns the first claimants of the address if it has become or ceased to be a cluster IP.
     fn count_cluster_ip(&mut self, ip: IpAddr, is_added: bool) -> Vec<ObjectName> {
-        let before = self.cluster_ips.remove(&ip).unwrap_or(0);
-        let count = if is_added { before + 1 } else { before.saturating_sub(1) };
-        self.cluster_ips.extend((count > 0).then_some((ip, count)));
+        let frontends = self.cluster_ips.entry(ip).or_default();
+        let count = if is_added { *frontends + 1 } else { frontends.saturating_sub(1) };
+        let before = std::mem::replace(frontends, count);
+        if count == 0 {
+            self.cluster_ips.remove(&ip);
+        }
         if (before == 0) == (count == 0) {
             return Vec::new();
         }

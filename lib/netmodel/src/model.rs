@@ -53,7 +53,7 @@ pub struct Model {
     slice_service: HashMap<ObjectName, ObjectName>,
     /// By owner; sorted by name, and never empty.
     specs: HashMap<ObjectName, Vec<Arc<ServiceSpec>>>,
-    summaries: HashMap<ObjectName, Summary>,
+    summaries: BTreeMap<ObjectName, Summary>,
     health: BTreeMap<ObjectName, HealthCheck>,
     /// Addresses of endpoints on this node, and the number of slices that have each.
     local: BTreeMap<IpAddr, usize>,
@@ -109,7 +109,7 @@ impl Model {
             slices: HashMap::new(),
             slice_service: HashMap::new(),
             specs: HashMap::new(),
-            summaries: HashMap::new(),
+            summaries: BTreeMap::new(),
             health: BTreeMap::new(),
             local: BTreeMap::new(),
             host_ports: BTreeMap::new(),

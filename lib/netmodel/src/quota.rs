@@ -17,6 +17,8 @@ pub struct Quota {
     namespaces: BTreeMap<String, Level>,
     /// The objects that their namespaces have admitted.
     total: Level,
+    /// Whether a limit has ever been exceeded. Until then, the levels have sums but no claims.
+    is_ordered: bool,
 }
 
 /// Why an object was not admitted.
@@ -42,15 +44,23 @@ struct Level {
 impl Quota {
     /// An empty table.
     pub fn new(namespace_max: u64, total_max: u64) -> Self {
-        Self { namespace_max, sizes: HashMap::new(), namespaces: BTreeMap::new(), total: Level::new(total_max) }
+        Self {
+            namespace_max,
+            sizes: HashMap::new(),
+            namespaces: BTreeMap::new(),
+            total: Level::new(total_max),
+            is_ordered: false,
+        }
     }
 
     /// Sets the size of an object; 0 removes it. Returns the other objects that may have been
     /// admitted or displaced.
     pub fn set(&mut self, name: &ObjectName, size: u64) -> BTreeSet<Arc<ObjectName>> {
-        if self.size(name) == size {
+        let former = self.size(name);
+        if former == size || (!self.is_ordered && self.set_within_limits(name, former, size)) {
             return BTreeSet::new();
         }
+        self.ensure_ordered();
         let namespace = self.namespaces.entry(name.namespace.clone()).or_insert_with(|| Level::new(self.namespace_max));
         if let Some((name, former)) = self.sizes.remove_entry(name) {
             let claim = (former, name);
@@ -86,11 +96,41 @@ impl Quota {
 
     /// `None` if the object is admitted, or needs no entries.
     pub fn refusal(&self, name: &ObjectName) -> Option<Refusal> {
+        if !self.is_ordered {
+            return None;
+        }
         let (name, &size) = self.sizes.get_key_value(name)?;
         let claim = (size, Arc::clone(name));
         let levels = [(self.namespaces.get(&name.namespace)?, "the namespace"), (&self.total, "all namespaces")];
         let (level, scope) = levels.into_iter().find(|(level, _)| level.refused.contains(&claim))?;
         Some(Refusal { size, limit: level.limit, scope })
+    }
+
+    /// Sets a size while all objects are admitted. Returns `false` if it does not fit.
+    fn set_within_limits(&mut self, name: &ObjectName, former: u64, size: u64) -> bool {
+        let namespace = self.namespaces.entry(name.namespace.clone()).or_insert_with(|| Level::new(self.namespace_max));
+        let [own, all] = [namespace.used, self.total.used].map(|used| used + u128::from(size) - u128::from(former));
+        if own > u128::from(namespace.limit) || all > u128::from(self.total.limit) {
+            return false;
+        }
+        (namespace.used, self.total.used) = (own, all);
+        if own == 0 {
+            self.namespaces.remove(&name.namespace);
+        }
+        let _former = if size > 0 { self.sizes.insert(Arc::new(name.clone()), size) } else { self.sizes.remove(name) };
+        true
+    }
+
+    fn ensure_ordered(&mut self) {
+        if std::mem::replace(&mut self.is_ordered, true) {
+            return;
+        }
+        self.total.admitted = self.sizes.iter().map(|(name, size)| (*size, Arc::clone(name))).collect();
+        for claim in &self.total.admitted {
+            if let Some(namespace) = self.namespaces.get_mut(&claim.1.namespace) {
+                namespace.admitted.insert(claim.clone());
+            }
+        }
     }
 }
 

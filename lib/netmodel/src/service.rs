@@ -94,7 +94,7 @@ pub(crate) fn decode_service(service: &Service, name: &ObjectName, problems: &mu
     if foreign || spec.type_.as_deref() == Some("ExternalName") {
         return Decoded::default();
     }
-    let mut addresses: Vec<FrontendAddress> = Vec::new();
+    let mut addresses: Vec<FrontendAddress> = Vec::with_capacity(1);
     let listed = spec.cluster_ips.as_deref().filter(|ips| !ips.is_empty());
     let single = spec.cluster_ip.as_slice();
     for (index, text) in listed.unwrap_or(single).iter().enumerate() {
@@ -133,7 +133,7 @@ pub(crate) fn decode_service(service: &Service, name: &ObjectName, problems: &mu
     let ranges = crate::port_ranges(service).map_err(|it| problems.push(Problem::annotation("Service", name, &it)));
     let range_of = |index| ranges.iter().flatten().find(|it| it.index == index).map(|it| it.range);
     let options = Options { sleep: Sleep::of(service), ..options };
-    let mut ports = Vec::new();
+    let mut ports = Vec::with_capacity(spec.ports.as_ref().map_or(0, Vec::len) * families.len());
     for (index, port) in spec.ports.iter().flatten().enumerate() {
         let Some(decoded) = decode_port(port, index, name, problems) else { continue };
         let Some(number) = port_number(port.port, format_args!("spec.ports[{index}].port"), name, problems) else {

@@ -112,7 +112,7 @@ pub(crate) fn decode_slice(
     if !matches!(slice.address_type.as_str(), "IPv4" | "IPv6") {
         return Slice::default();
     }
-    let (mut endpoints, mut zones) = (Vec::new(), Vec::new());
+    let (mut endpoints, mut zones) = (Vec::with_capacity(slice.endpoints.as_ref().map_or(0, Vec::len)), Vec::new());
     for (index, endpoint) in slice.endpoints.iter().flatten().enumerate() {
         let Some(state) = state_of(endpoint) else { continue };
         // The addresses of an endpoint are equivalent, and only the first is used.
@@ -129,7 +129,7 @@ pub(crate) fn decode_slice(
             }
         }
     }
-    let mut ports = Vec::new();
+    let mut ports = Vec::with_capacity(slice.ports.as_ref().map_or(0, Vec::len));
     for (index, port) in slice.ports.iter().flatten().enumerate() {
         let Some(number) = port.port else { continue };
         let protocol = match port.protocol.as_deref() {

@@ -39,7 +39,7 @@ impl PortRanges {
 impl ServiceEntry {
     /// A row for [`Plan::removed_backends`]. With a range, it has port 0, which stands for all.
     pub(crate) fn as_removed(&self, row: &Backend) -> Backend {
-        let has_range = self.frontends.values().next().is_some_and(|frontend| frontend.flags & SVC_PORT_RANGE != 0);
+        let has_range = self.frontends.first().is_some_and(|(_, frontend)| frontend.flags & SVC_PORT_RANGE != 0);
         Backend { port: if has_range { Be16::new(0) } else { row.port }, ..*row }
     }
 }

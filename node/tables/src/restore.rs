@@ -131,8 +131,9 @@ impl Tables {
                 last = Some(frontend);
             }
         }
+        let frontends = frontends.iter().map(|(key, frontend)| (*key, *frontend)).collect();
         let (Some((range, maglev)), Some(frontend)) = (ranges.pop(), last) else {
-            return ServiceEntry { id, frontends: frontends.clone(), ..ServiceEntry::default() };
+            return ServiceEntry { id, frontends, ..ServiceEntry::default() };
         };
         let list = dump.list(frontend);
         let whole = list.iter().all(|row| row.service == id) && dump.is_table_valid(frontend);
@@ -145,7 +146,7 @@ impl Tables {
             is_hashed: decode_algorithm(frontend).is_hashed(),
             older: ranges,
             rows,
-            frontends: frontends.clone(),
+            frontends,
             ..ServiceEntry::default()
         }
     }

@@ -68,7 +68,8 @@ pub(crate) struct ServiceEntry {
     /// restore finds these.
     pub(crate) older: Vec<(Range, Range)>,
     pub(crate) rows: Arc<[Backend]>,
-    pub(crate) frontends: BTreeMap<SvcKey, Svc>,
+    /// Sorted by key. Most services have one, for which a tree would allocate room for eleven.
+    pub(crate) frontends: Box<[(SvcKey, Svc)]>,
     pub(crate) sources: BTreeSet<SourcePrefix>,
 }
 
@@ -185,10 +186,10 @@ impl Tables {
             self.end_edits(&name);
             let Some(held) = self.services.remove(&name) else { continue };
             self.retire(&held, &mut plan);
-            let reset = held.frontends.values().any(|frontend| frontend.flags & SVC_RESET != 0);
+            let reset = held.frontends.iter().any(|(_, frontend)| frontend.flags & SVC_RESET != 0);
             plan.removed_backends.extend(removed_backends(&held, &[], reset));
             plan.removed_sources.extend(held.sources);
-            orphans.extend(held.frontends.into_keys().map(|key| (key, held.id)));
+            orphans.extend(held.frontends.iter().map(|(key, _)| (*key, held.id)));
             plan.removed_names.push(held.id);
         }
         self.port_ranges.plan_changes(wanted.iter().map(|want| (want.id, want.spec)), &mut plan);
@@ -297,7 +298,12 @@ impl Tables {
             })
             .collect();
         for (key, frontend) in &frontends {
-            let same = former.as_ref().is_some_and(|former| former.frontends.get(key) == Some(frontend));
+            let same = former.as_ref().is_some_and(|former| {
+                former
+                    .frontends
+                    .binary_search_by_key(key, |it| it.0)
+                    .is_ok_and(|at| former.frontends[at].1 == *frontend)
+            });
             if !same || self.frontends.get(key).is_none_or(|(owner, _)| *owner != id) {
                 self.assign_frontend(*key, id, frontend.flags);
                 plan.frontends.push((*key, *frontend));
@@ -322,10 +328,10 @@ impl Tables {
                 self.retire(&former, plan);
                 plan.removed_backends.extend(removed_backends(&former, &want.rows, want.spec.options.reset));
             }
-            orphans
-                .extend(former.frontends.into_keys().filter(|key| !frontends.contains_key(key)).map(|key| (key, id)));
+            orphans.extend(former.frontends.iter().filter(|it| !frontends.contains_key(&it.0)).map(|it| (it.0, id)));
         }
         let Allocated { name, rows, range, maglev, slots, .. } = want;
+        let frontends = frontends.into_iter().collect();
         self.services
             .insert(name, ServiceEntry { id, range, maglev, slots, is_hashed, older, rows, frontends, sources });
     }
