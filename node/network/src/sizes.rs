@@ -32,9 +32,15 @@ pub(crate) async fn map_sizes(client: &Client, pin_dir: &Path) -> Sizes {
         tracing::info!("failed to count Services; maps start at their default sizes");
         return Sizes::default();
     };
-    let ports = |it: &Service| it.spec.as_ref().map_or(0, |spec| len(spec.ports.as_ref())).clamp(1, PORTS_MAX);
     let backends = |it: &EndpointSlice| (len(it.ports.as_ref()) * len(it.endpoints.as_ref())).clamp(1, BACKENDS_MAX);
     Sizes::for_services(total(&services, ports), total(&slices, backends))
+}
+
+/// Each family has its own ports. One with a node port counts twice, as it has more frontends.
+fn ports(service: &Service) -> usize {
+    let Some(spec) = &service.spec else { return 1 };
+    let ports: usize = spec.ports.iter().flatten().map(|port| 1 + usize::from(port.node_port.is_some())).sum();
+    (ports * len(spec.cluster_ips.as_ref()).max(1)).clamp(1, PORTS_MAX)
 }
 
 fn len<T>(list: Option<&Vec<T>>) -> usize {
@@ -46,4 +52,25 @@ fn total<K: Clone>(page: &ObjectList<Lenient<K>>, size: impl Fn(&K) -> usize) ->
     let others = page.metadata.remaining_item_count.and_then(|count| usize::try_from(count).ok()).unwrap_or(0);
     let sum: usize = page.items.iter().map(|item| size(&item.0)).sum();
     sum.saturating_mul(others.saturating_add(page.items.len())) / page.items.len().max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn families_and_node_ports_are_extrapolated_from_the_first_page() {
+        let specs = [
+            json!({"ports": [{"port": 80}]}),
+            json!({"ports": [{"port": 80}], "clusterIPs": ["10.96.0.2", "fd00::2"]}),
+            json!({"ports": [{"port": 80, "nodePort": 30_080}]}),
+            json!({"ports": vec![json!({"port": 80}); 100]}),
+        ];
+        let items = specs.map(|spec| json!({"metadata": {}, "spec": spec}));
+        let page = json!({"apiVersion": "v1", "kind": "ServiceList", "metadata": {"remainingItemCount": 3_996}, "items": items});
+        let page: ObjectList<Lenient<Service>> = skep_codec::from_slice(page.to_string().as_bytes()).unwrap();
+        assert_eq!(total(&page, ports), (1 + 2 + 2 + PORTS_MAX) * 1_000);
+    }
 }
