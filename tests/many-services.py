@@ -2,15 +2,16 @@
 """Creates many Services in a cluster of `./x cluster`, uses them, and prints times and memory.
 
     ./x cluster --name many up --release --nodes 1 --server-arg=--service-cidr=10.96.0.0/14 --node-arg=--service-cidr=10.96.0.0/14
-    tests/many-services.py many 100000    # with kubectl and skep on PATH
+    tests/many-services.py many 100000 5000    # with kubectl and skep on PATH
 
 Each namespace has 1,000 Services. Each Service has an EndpointSlice with the same two pods.
+The optional last number adds Services that are scaled to zero, each with its own Deployment.
 """
 import base64, http.client, json, os, re, ssl, subprocess, sys, tempfile, time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-CLUSTER, COUNT = sys.argv[1], int(sys.argv[2])
+CLUSTER, COUNT, ASLEEP = sys.argv[1], int(sys.argv[2]), int((sys.argv + [0])[3])
 STATE, CONNECTIONS = f"/var/lib/skep/{CLUSTER}/", 32
 os.environ["KUBECONFIG"] = STATE + "admin.kubeconfig"
 
@@ -58,6 +59,21 @@ def create(first):
         })
 
 
+def create_asleep(first):
+    connection = connect()
+    for number in range(first, ASLEEP, CONNECTIONS):
+        namespace, name = names(number)[0], f"asleep-{number}"
+        labels = {"app": name}
+        container = {"name": "server", "image": "skep-echo:v1", "args": ["serve"], "readinessProbe": {"tcpSocket": {"port": 8080}, "periodSeconds": 1}}
+        request(connection, f"/apis/apps/v1/namespaces/{namespace}/deployments", {"metadata": {"name": name}, "spec": {
+            "replicas": 0, "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": {"containers": [container]}},
+        }})
+        request(connection, f"/api/v1/namespaces/{namespace}/services", {
+            "metadata": {"name": name, "annotations": {"service.skep.io/idle-seconds": "5", "service.skep.io/scale-target": f"deployment/{name}"}},
+            "spec": {"selector": labels, "ports": [{"port": 80, "targetPort": 8080}]},
+        })
+
+
 def start_pod(name, image, args):
     run(f"kubectl -n many-0 run {name} --image={image} -- {args}")
     return run(f"kubectl -n many-0 wait pod/{name} --for=condition=Ready --timeout=2m -o jsonpath={{.status.podIP}}")
@@ -66,10 +82,16 @@ def start_pod(name, image, args):
 def memory():
     """KiB of the maps, and the anonymous memory of each daemon."""
     sizes = {"maps": sum(int(row["memory_bytes"]) for row in json.loads(run("skep net map list -o json"))) // 1024}
-    for line in run("ps -eww -o pid=,args=").splitlines():
-        if match := re.match(rf" *(\d+) \S*(?:skep\S*|exe) (\S+) .*/{CLUSTER}\b", line):
-            sizes[match[2]] = int(re.search(r"RssAnon:\s+(\d+)", Path(f"/proc/{match[1]}/status").read_text())[1])
+    pids = {part: run(f"pgrep -of '^[^ ]*skep {part} .*{STATE}'").strip() for part in ["server", "node"]}
+    pids["DNS server"] = run(f"pgrep -P {pids['node']} -f ^skep-dns").strip()
+    for part, pid in pids.items():
+        sizes[part] = int(re.search(r"RssAnon:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[1])
     return sizes
+
+
+def print_growth(before, count):
+    for part, size in memory().items():
+        print(f"{part}: {size // 1024} MiB, {(size - before[part]) / count:.2f} KiB more for each Service")
 
 
 connect = connector()
@@ -83,8 +105,7 @@ timed("start a pod", start_pod, "client", "busybox:1", "sleep 86400")
 sample = ["{1}.{0}".format(*names(number)) for number in range(COUNT - 1, -1, -max(COUNT // 1000, 1))]
 script = "".join(f"timeout 10 wget -qO /dev/null http://{name}\n" for name in sample)
 timed(f"resolve and connect to {len(sample)}", run, "kubectl -n many-0 exec -i client -- sh -e", script)
-for part, size in memory().items():
-    print(f"{part}: {size // 1024} MiB, {(size - before[part]) / COUNT:.2f} KiB more for each Service")
+print_growth(before, COUNT)
 
 namespace, last = names(COUNT - 1)
 for command in ["kubectl get services -A", "skep net service list -A"]:
@@ -94,3 +115,12 @@ for command in [f"skep net service get {namespace}/{last}", f"skep net explain m
 timed("skep net verify", run, "skep net verify")
 for path, name in [("/ui/services", "service-0"), (f"/ui/services?q={last}", last)]:
     assert f">{name}<" in timed(path, request, connect(), path)
+
+if ASLEEP:
+    before = memory()
+    timed("create sleeping Services", lambda: list(ThreadPoolExecutor(CONNECTIONS).map(create_asleep, range(CONNECTIONS))))
+    for number in range(ASLEEP - 1, -1, -max(ASLEEP // 10, 1)):
+        namespace, name = names(number)[0], f"asleep-{number}"
+        timed(f"wait until {name} sleeps", run, f"kubectl -n {namespace} wait service/{name} --for=condition=Asleep --timeout=10m")
+        timed(f"wake {name}", run, f"kubectl -n many-0 exec client -- timeout 60 wget -qO /dev/null http://{name}.{namespace}")
+    print_growth(before, ASLEEP)
