@@ -91,9 +91,7 @@ impl Inspector {
             let (source, is_frontend) = (self.owner(from)?, frontends.binary_search(&tuple).is_ok());
             let destination = if is_frontend { Owner::Node } else { self.owner(to.ip())? };
             let is_internal = destination != Owner::Pod && destination != Owner::Other;
-            if from == to.ip()
-                || source == Owner::Node && (is_internal || self.maps.endpoints.get(&to.ip().into())?.is_some())
-            {
+            if from == to.ip() || source == Owner::Node && (is_internal || self.is_local_pod(to.ip().into())?) {
                 continue;
             }
             let protocol = match proto {
@@ -140,6 +138,16 @@ impl Inspector {
             list.dedup();
         }
         Ok((open, frontends))
+    }
+
+    /// Whether an address is that of a pod on this node, including a pod that has been deleted.
+    fn is_local_pod(&self, addr: Ip) -> Result<bool, Error> {
+        let maps = &self.maps;
+        Ok(match maps.ipcache.get(&PrefixKey { bits: 128, addr })? {
+            _ if maps.endpoints.get(&addr)?.is_some() => true,
+            Some(remote) if remote.flags & REMOTE_PODS != 0 => maps.node_addresses.get(&remote.node)? == Some(NODE_OWN),
+            _ => false,
+        })
     }
 
     fn owner(&self, address: IpAddr) -> Result<Owner, Error> {

@@ -89,3 +89,14 @@ fn idle_connections_are_open_and_have_their_opener() {
     ];
     assert_eq!(open.map(|it| (it.source, it.destination, it.port)).collect::<Vec<_>>(), expected);
 }
+
+#[test]
+fn probes_of_a_deleted_pod_are_left_out() {
+    let cluster = Cluster::new(&Setup::default());
+    let (node, pod, remote) = (&cluster.nodes[0], cluster.pod(0, 0), cluster.pod(1, 0).addresses[0]);
+    let _open = [pod.addresses[0], pod.addresses[1], remote].map(|to| call(&node.netns, to).unwrap());
+    node.datapath().remove_endpoint(&pod.addresses).unwrap();
+    assert!(kept(node, FLOW_FORWARDED).iter().any(|(_, to, ..)| to.ip() == pod.addresses[0]));
+    let observed = node.netns.enter(|| node.datapath().inspect().observed(HOUR, &[], true)).unwrap().unwrap();
+    assert_eq!(Vec::from_iter(observed.connections.iter().map(|it| it.destination.1)), [remote]);
+}
