@@ -14,11 +14,11 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, panic, thread};
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 use skep_testkit::cluster::{Artifacts, kubeconfig};
 use skep_testkit::fleet::{Fleet, Options};
 
@@ -206,7 +206,7 @@ fn run_tests(
             together.and(alone.join().unwrap_or_else(|cause| panic::resume_unwind(cause)))
         })?;
     }
-    Ok(run.record.into_inner().unwrap_or_else(PoisonError::into_inner))
+    Ok(run.record.into_inner())
 }
 
 impl Run<'_> {
@@ -234,7 +234,7 @@ impl Run<'_> {
         // longest remaining test, the others the shortest.
         let left: Mutex<VecDeque<&String>> = Mutex::new(tests.iter().collect());
         let next = |worker: usize| {
-            let mut left = left.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut left = left.lock();
             if worker.is_multiple_of(2) { left.pop_front() } else { left.pop_back() }
         };
         let work = |worker: usize| -> Result<()> {
@@ -275,7 +275,7 @@ impl Run<'_> {
 
     /// Records a test's result, and prints it with the estimated remaining time.
     fn report(&self, seen: Seen) -> Result<()> {
-        let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut record = self.record.lock();
         record.add(seen.clone())?;
         let left = |tests: &[String]| {
             let left = tests.iter().filter(|test| record.find(test).is_none());

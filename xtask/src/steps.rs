@@ -1,10 +1,10 @@
 //! Times the steps of a command, to show where the minutes of a first run go.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
+use parking_lot::Mutex;
 
 use crate::shell::say;
 
@@ -52,14 +52,14 @@ pub(crate) fn is_progress(line: &str) -> bool {
 /// Prints every step since the last call.
 pub(crate) fn print() {
     println!("\nStep durations");
-    for (name, duration) in std::mem::take(&mut *STEPS.lock().unwrap_or_else(PoisonError::into_inner)) {
+    for (name, duration) in std::mem::take(&mut *STEPS.lock()) {
         println!("  {:>8.1} s  {name}", duration.as_secs_f64());
     }
 }
 
 /// Prints every step if they took a minute or more together.
 pub(crate) fn print_if_long() {
-    let steps = STEPS.lock().unwrap_or_else(PoisonError::into_inner);
+    let steps = STEPS.lock();
     let total: Duration = steps.iter().map(|(_, duration)| *duration).sum();
     drop(steps);
     if total >= LONG {
@@ -68,5 +68,5 @@ pub(crate) fn print_if_long() {
 }
 
 fn add(name: &str, duration: Duration) {
-    STEPS.lock().unwrap_or_else(PoisonError::into_inner).push((name.to_owned(), duration));
+    STEPS.lock().push((name.to_owned(), duration));
 }

@@ -10,10 +10,11 @@ mod document;
 mod forward;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
+use parking_lot::Mutex;
 use skep_registry::Registry;
 
 use crate::cache::EventHandler;
@@ -160,7 +161,7 @@ impl Aggregator {
     }
 
     fn last_document(&self, name: &str) -> Option<Arc<Document>> {
-        self.documents.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned()
+        self.documents.lock().get(name).cloned()
     }
 
     /// The OpenAPI documents of the servers.
@@ -170,12 +171,12 @@ impl Aggregator {
     }
 
     fn set_document(&self, name: &str, document: Document) {
-        self.documents.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned(), Arc::new(document));
+        self.documents.lock().insert(name.to_owned(), Arc::new(document));
     }
 
     /// Drops the documents of deleted APIServices.
     fn retain_documents(&self, all: &[Arc<Remote>]) {
-        let mut held = self.documents.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.documents.lock();
         held.retain(|name, _| all.iter().any(|remote| remote.name == *name));
     }
 }

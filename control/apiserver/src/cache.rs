@@ -5,11 +5,12 @@
 //! pointers under the lock.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use parking_lot::RwLock;
 use skep_registry::{Claim, Registry};
 use skep_store::Revision;
 use tokio::sync::{mpsc, watch};
@@ -181,12 +182,6 @@ impl Cache {
         self.registry.load_full()
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, State> {
-        // A panic while writing leaves at most one event partly applied. Continuing is better than
-        // refusing all requests.
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The shard that holds a resource.
     pub(crate) fn shard(&self, served: &Served) -> Shard {
         self.layout.shard(served.index())
@@ -216,12 +211,12 @@ impl Cache {
     }
 
     pub(crate) fn get(&self, served: &Served, key: &str) -> Option<Arc<Cached>> {
-        self.read().resources.get(&served.index())?.items.get(key).cloned()
+        self.state.read().resources.get(&served.index())?.items.get(key).cloned()
     }
 
     /// Whether a resource is still served as it was when the handle was made.
     pub(crate) fn serves(&self, served: &Served) -> bool {
-        self.read().resources.contains_key(&served.index())
+        self.state.read().resources.contains_key(&served.index())
     }
 
     /// Objects whose keys start with a prefix.
@@ -231,7 +226,7 @@ impl Cache {
 
     /// The objects that a selection has to look at, sorted by key.
     pub(crate) fn list_of(&self, served: &Served, candidates: &Candidates) -> Snapshot {
-        let state = self.read();
+        let state = self.state.read();
         let items = state.resources.get(&served.index()).map(|kind| kind.candidates(candidates));
         Snapshot {
             revision: state.revisions[self.shard(served)],
@@ -242,7 +237,7 @@ impl Cache {
 
     /// The first `limit` objects whose keys start with a prefix, and the number of the others.
     pub(crate) fn first(&self, served: &Served, prefix: &str, limit: usize) -> (Snapshot, usize) {
-        let state = self.read();
+        let state = self.state.read();
         let kind = state.resources.get(&served.index());
         let mut all = kind.into_iter().flat_map(|kind| with_prefix(&kind.items, prefix));
         let items: Vec<_> = all.by_ref().take(limit).cloned().collect();
@@ -253,20 +248,20 @@ impl Cache {
 
     /// The key that is `n` objects after `start`, among those with a prefix.
     pub(crate) fn nth_key(&self, served: &Served, prefix: &str, start: &str, n: usize) -> Option<String> {
-        let (state, from) = (self.read(), (std::ops::Bound::Included(start), std::ops::Bound::Unbounded));
+        let (state, from) = (self.state.read(), (std::ops::Bound::Included(start), std::ops::Bound::Unbounded));
         let keys = state.resources.get(&served.index())?.items.range::<str, _>(from).map(|(key, _)| key);
         keys.take_while(|key| key.starts_with(prefix)).nth(n).map(ToString::to_string)
     }
 
     /// The number of objects whose keys start with a prefix, up to `most`.
     pub(crate) fn count(&self, served: &Served, prefix: &str, most: usize) -> usize {
-        let state = self.read();
+        let state = self.state.read();
         state.resources.get(&served.index()).map_or(0, |kind| with_prefix(&kind.items, prefix).take(most).count())
     }
 
     /// The size of the objects whose keys start with a prefix, up to `most`.
     pub(crate) fn bytes(&self, served: &Served, prefix: &str, most: usize) -> usize {
-        let state = self.read();
+        let state = self.state.read();
         let Some(kind) = state.resources.get(&served.index()) else { return 0 };
         let add = |sum: usize, item: &Arc<Cached>| Some(sum + item.bytes().len()).filter(|sum| *sum < most);
         with_prefix(&kind.items, prefix).try_fold(0, add).unwrap_or(most)
@@ -274,7 +269,7 @@ impl Cache {
 
     /// The stats of each stored resource.
     pub(crate) fn statistics(&self) -> Vec<Statistics> {
-        let (registry, state) = (self.registry(), self.read());
+        let (registry, state) = (self.registry(), self.state.read());
         let statistics = Served::all(&registry).filter(|served| served.is_stored()).filter_map(|served| {
             let kind = state.resources.get(&served.index())?;
             let (objects, slow_watches) = (kind.items.len(), kind.watchers.slow);
@@ -298,7 +293,7 @@ impl Cache {
 
     /// The key of the object that holds a claim.
     pub(crate) fn holder(&self, claim: &Claim) -> Option<Bytes> {
-        let state = self.read();
+        let state = self.state.read();
         let Some(address) = address::of_claim(claim) else { return state.claims.get(&claim_key(claim)).cloned() };
         state.resources.get(&self.addresses?)?.items.get(address).map(|found| address::holder(found))
     }
@@ -311,7 +306,7 @@ impl Cache {
         from: Option<Revision>,
     ) -> Result<Subscription, TooOld> {
         let candidates = candidates.into();
-        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.write();
         let revision = state.revisions[self.shard(served)];
         let Some(kind) = state.resources.get_mut(&served.index()) else {
             // The resource is no longer served: the watch ends at once.

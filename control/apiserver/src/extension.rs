@@ -9,7 +9,7 @@ mod error;
 mod webhook_server;
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use parking_lot::Mutex;
 use rustls::client::ResolvesClientCert;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -285,7 +286,7 @@ impl ExtensionClients {
     /// The connection pool of a server. It is replaced when the CA bundle changes.
     fn client(&self, server: &ExtensionServer, http: Http) -> Client<Connector, Body> {
         let (key, now) = ((server.server_name(), server.trust.clone(), http), Instant::now());
-        let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pools = self.pools.lock();
         if let Some(pool) = pools.get_mut(&key) {
             pool.used = now;
             return pool.client.clone();

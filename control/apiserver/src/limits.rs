@@ -7,9 +7,10 @@ mod body;
 mod cpu;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skep_fair::FairPool;
 use skep_https::{Account, Quota, within_file_limit};
 use tokio::time::Instant;
@@ -115,7 +116,7 @@ impl Limits {
 
     fn sweep(&self, now: Instant) {
         self.readers.end_slow(now);
-        let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut usage = self.usage.lock();
         usage.retain(|_, usage| Arc::strong_count(usage) > 1 || usage.is_over_budget());
     }
 
@@ -125,7 +126,7 @@ impl Limits {
     }
 
     pub(crate) fn meter(self: &Arc<Self>, account: Account, size: Size) -> Meter {
-        let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut usage = self.usage.lock();
         let new = || Arc::new(Usage::new(account.to_string(), self.threads.clone()));
         let usage = Arc::clone(usage.entry(account.clone()).or_insert_with(new));
         Meter { limits: Arc::clone(self), account, usage, size }

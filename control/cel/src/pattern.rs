@@ -4,8 +4,9 @@
 use std::collections::HashMap;
 use std::iter::Peekable;
 use std::str::Chars;
-use std::sync::{LazyLock, PoisonError, RwLock};
+use std::sync::LazyLock;
 
+use parking_lot::RwLock;
 use skep_regex::{Budget, Error, Exhausted, Options, Regex};
 
 use crate::work;
@@ -57,14 +58,14 @@ pub fn check(pattern: &str) -> Result<(), Error> {
 /// # Errors
 /// A message if the pattern is malformed, too long, or too expensive.
 pub fn compile(pattern: &str) -> Result<Regex, Error> {
-    if let Some(known) = CACHE.read().unwrap_or_else(PoisonError::into_inner).patterns.get(pattern) {
+    if let Some(known) = CACHE.read().patterns.get(pattern) {
         return known.clone();
     }
     let mut budget = Budget::new(COMPILE_STEPS_MAX);
     let built = Regex::new(&translated(pattern)?, Options::new(COMPILED_BYTES_MAX), &mut budget);
     work::charge((COMPILE_STEPS_MAX - budget.left()) * STEP_BYTES);
     let bytes = ENTRY_BYTES + pattern.len() + built.as_ref().map_or(0, Regex::memory_bytes);
-    let mut cache = CACHE.write().unwrap_or_else(PoisonError::into_inner);
+    let mut cache = CACHE.write();
     let evicted = (cache.bytes + bytes > CACHE_BYTES_MAX).then(|| std::mem::take(&mut *cache));
     cache.bytes += bytes;
     cache.patterns.insert(pattern.to_owned(), built.clone());

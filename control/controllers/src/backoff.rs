@@ -2,9 +2,9 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Mutex, PoisonError};
 
 use jiff::{SignedDuration, Timestamp};
+use parking_lot::Mutex;
 
 /// Records the last attempt for each key. The delay doubles with each attempt, and is reset after a
 /// long pause.
@@ -28,13 +28,13 @@ impl<K: Eq + Hash> Backoff<K> {
 
     /// The time until the next attempt; zero if it is due.
     pub(crate) fn left(&self, key: &K, now: Timestamp) -> SignedDuration {
-        let attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
+        let attempts = self.attempts.lock();
         let left = attempts.get(key).map(|last| last.delay.saturating_sub(now.duration_since(last.at)));
         left.unwrap_or_default().max(SignedDuration::ZERO)
     }
 
     pub(crate) fn record(&self, key: K, now: Timestamp) {
-        let mut attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut attempts = self.attempts.lock();
         attempts.retain(|_, last| now.duration_since(last.at) <= self.max.saturating_mul(2));
         let delay = attempts.get(&key).map_or(self.min, |last| last.delay.saturating_mul(2).min(self.max));
         attempts.insert(key, Attempt { at: now, delay });

@@ -4,13 +4,14 @@
 mod status;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
     DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule, ResourceClaim, ResourceSlice,
 };
+use parking_lot::Mutex;
 use skep_dra::{rule_pool, selects, tolerates};
 use skep_informer::{Index, Recorder, reference};
 use skep_kubernetes::resourceclaim::{allocation, consumers, results};
@@ -56,7 +57,7 @@ pub(crate) async fn run(context: Context) {
     caches.rules.informer().on_change(move |change| {
         let Some(caches) = shared.upgrade() else { return };
         match (&change.old, &change.new) {
-            (Some(old), None) => _ = caches.evicted().remove(uid(old.as_ref())),
+            (Some(old), None) => _ = caches.evicted.lock().remove(uid(old.as_ref())),
             (Some(old), Some(new)) if old.spec == new.spec => {}
             (_, Some(new)) if new.spec.taint.effect == NO_EXECUTE => {
                 caches.claims_of(new).for_each(|claim| keys.add(ObjectKey::of(claim.as_ref()), "DeviceTaintRule"));
@@ -120,10 +121,6 @@ struct Caches {
 }
 
 impl Caches {
-    fn evicted(&self) -> MutexGuard<'_, HashMap<String, usize>> {
-        self.evicted.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The claims with a device that the rule selects. A claim comes once for each of its pools.
     fn claims_of(&self, rule: &DeviceTaintRule) -> impl Iterator<Item = Arc<ResourceClaim>> {
         let pools = pools_of(rule, || self.claims_by_pool.keys());
@@ -237,7 +234,7 @@ impl Reconciler for Controller {
             let why = ("DeletionByDeviceTaintManager", "Device Taint manager: deleting due to NoExecute taint");
             pod::evict(&self.caches.pods, pod, why, observed.now).await?;
             for rule in evicting_rules(observed).into_keys() {
-                *self.caches.evicted().entry(rule.to_owned()).or_default() += 1;
+                *self.caches.evicted.lock().entry(rule.to_owned()).or_default() += 1;
             }
         }
         Ok(())

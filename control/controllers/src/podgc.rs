@@ -4,13 +4,14 @@
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
 use kube::api::{DeleteParams, Patch};
 use kube::{Api, Client};
+use parking_lot::Mutex;
 use serde_json::json;
 use skep_fair::FairQueue;
 use skep_informer::Index;
@@ -213,7 +214,7 @@ impl Controller {
 
     /// The nodes that have been missing for long enough.
     fn quarantined(&self, missing: &HashSet<String>) -> Vec<String> {
-        let mut since = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.missing.lock();
         since.retain(|node, _| missing.contains(node));
         for node in missing {
             since.entry(node.clone()).or_insert_with(Instant::now);

@@ -1,12 +1,12 @@
 //! The `scale` subresource of any kind.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 
 use k8s_openapi::api::autoscaling::v1::Scale;
 use kube::api::{Api, DynamicObject, PostParams};
 use kube::core::{ApiResource, GroupVersionKind};
 use kube::{Client, Error};
+use parking_lot::Mutex;
 
 const CONFLICT_RETRIES: usize = 4;
 
@@ -45,7 +45,7 @@ impl Resources {
     pub(crate) async fn find(&self, api_version: &str, kind: &str) -> Result<ApiResource, ScaleError> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         let key = GroupVersionKind::gvk(group, version, kind);
-        if let Some(known) = self.known.lock().unwrap_or_else(PoisonError::into_inner).get(&key) {
+        if let Some(known) = self.known.lock().get(&key) {
             return Ok(known.clone());
         }
         let found = kube::discovery::pinned_kind(&self.client, &key).await;
@@ -56,7 +56,7 @@ impl Resources {
                 ScaleError::Api(error.into())
             }
         })?;
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).insert(key, resource.clone());
+        self.known.lock().insert(key, resource.clone());
         Ok(resource)
     }
 

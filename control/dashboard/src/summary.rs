@@ -8,10 +8,11 @@ mod fact;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 
 use futures::StreamExt;
 use jiff::Timestamp;
+use parking_lot::{RwLock, RwLockReadGuard};
 use skep_informer::{ListWatch, RawObject, Representation, WatchEvent, list_and_watch};
 use tokio_util::sync::CancellationToken;
 
@@ -68,7 +69,7 @@ impl Summary {
                     if let Some(tally) = summary.tallies.get(plural) {
                         // A panic leaves one object uncounted.
                         let _logged = skep_supervisor::catch(|| {
-                            tally.write().unwrap_or_else(PoisonError::into_inner).apply(event, judge);
+                            tally.write().apply(event, judge);
                         });
                     }
                 }
@@ -79,7 +80,7 @@ impl Summary {
     }
 
     fn read(&self, plural: &str) -> Option<RwLockReadGuard<'_, Tally>> {
-        Some(self.tallies.get(plural)?.read().unwrap_or_else(PoisonError::into_inner))
+        Some(self.tallies.get(plural)?.read())
     }
 
     /// The number of objects in each class, of one namespace or of all.

@@ -1,11 +1,12 @@
 //! The cluster's classes and devices, and their allocations.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceClass, DeviceRequestAllocationResult, DeviceTaintRule, ResourceSlice,
 };
+use parking_lot::Mutex;
 use skep_kubernetes::Quantity;
 use skep_kubernetes::resourceclaim::results;
 

@@ -1,8 +1,9 @@
 //! Parses each CEL selector once, for all pods and attempts.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use skep_cel::DeviceSelector;
 
 /// The distinct CEL selectors of a pod's unallocated ResourceClaims and of their classes. With
@@ -32,7 +33,7 @@ impl Selectors {
         if self.bytes + text.len() > POD_SELECTORS_BYTES_MAX {
             return Err(format!("the selectors of a pod's claims must have at most {POD_SELECTORS_BYTES_MAX} bytes"));
         }
-        let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = cache.lock();
         let parsed = cache.by_text.get(text).cloned().unwrap_or_else(|| {
             if cache.bytes + text.len() > SELECTOR_CACHE_BYTES_MAX {
                 *cache = Self::default();

@@ -1,10 +1,11 @@
 //! KMS plugins, version 2 (KEP-3299). A plugin encrypts the seed of the keys, not the values.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
 use prost::Message;
 use ring::hkdf::{HKDF_SHA256, Prk};
 use skep_clock::InstantExt as _;
@@ -158,7 +159,7 @@ impl Kms {
 
     pub(crate) async fn decrypt(&self, data: &[u8], path: &str) -> Result<Vec<u8>, String> {
         let object = EncryptedObject::decode(data).map_err(|error| error.to_string())?;
-        let known = self.known().get(&cache_key(&object)).cloned();
+        let known = self.known.lock().get(&cache_key(&object)).cloned();
         let key = match known {
             Some(key) => key,
             None => self.unwrap_key(&object).await?,
@@ -177,7 +178,7 @@ impl Kms {
         let answer = self.client.clone().decrypt(request).await;
         let answer = answer.map_err(|status| {
             let error = describe(&status);
-            let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut failed = self.failed.lock();
             let envelope = EncryptedObject { encrypted_data: Vec::new(), ..object.clone() };
             if failed.len() < FAILED_LEN_MAX && failed.insert(cache_key(object), envelope).is_none() {
                 tracing::warn!(
@@ -197,7 +198,7 @@ impl Kms {
 
     /// Asks again for the keys that the plugin has failed to decrypt. Returns whether it got any.
     pub(crate) async fn retry_failed(&self) -> bool {
-        let failed = std::mem::take(&mut *self.failed.lock().unwrap_or_else(PoisonError::into_inner));
+        let failed = std::mem::take(&mut *self.failed.lock());
         let mut has_new_key = false;
         for envelope in failed.values() {
             has_new_key |= self.unwrap_key(envelope).await.is_ok();
@@ -214,15 +215,11 @@ impl Kms {
     }
 
     fn remember(&self, object: &EncryptedObject, key: &Arc<DataKey>) {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         if known.len() >= SEEDS_LEN_MAX {
             known.clear();
         }
         known.insert(cache_key(object), Arc::clone(key));
-    }
-
-    fn known(&self) -> std::sync::MutexGuard<'_, HashMap<Vec<u8>, Arc<DataKey>>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -14,8 +14,9 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::ops::ControlFlow;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use prost::Message;
 use sha2::{Digest, Sha256};
 use skep_store::{Header, KeyValue, Lease, Position, Record, Replica, StoreError};
@@ -132,11 +133,11 @@ pub async fn write(store: &dyn Replica, file: File) -> Result<(File, u64), Store
     let output = Arc::new(Mutex::new(Some(Output { file, leases: Vec::new(), result: Ok(()) })));
     let shared = Arc::clone(&output);
     let visit = move |at, record| {
-        let mut output = shared.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut output = shared.lock();
         output.as_mut().map_or(ControlFlow::Break(()), |output| output.add(at, record))
     };
     let header = store.scan(Box::new(visit)).await?;
-    let output = output.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let output = output.lock().take();
     let finish = move || {
         let file = output.ok_or_else(|| invalid("already written"))?.finish(header)?;
         add_hash(file)

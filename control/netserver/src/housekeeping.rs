@@ -1,7 +1,7 @@
 //! Periodic work: metrics, the reports of servers that are gone, and the permissions that only
 //! older nodes need.
 
-use std::sync::{Mutex, Once, PoisonError};
+use std::sync::Once;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -9,6 +9,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::rbac::v1::ClusterRole;
 use kube::api::{DeleteParams, PostParams};
 use kube::{Api, ResourceExt as _};
+use parking_lot::Mutex;
 use skep_netstream::report::{Lag, NodeState};
 use skep_telemetry::{Component, Sample, labels, write_metric};
 use tokio::time::{Instant, sleep};
@@ -37,7 +38,7 @@ static GAUGES: Mutex<String> = Mutex::new(String::new());
 
 pub(crate) async fn run(hub: &Hub, client: &kube::Client) {
     static REGISTERED: Once = Once::new();
-    let gauges = || GAUGES.lock().unwrap_or_else(PoisonError::into_inner);
+    let gauges = || GAUGES.lock();
     REGISTERED.call_once(|| Component::ApiServer.registry().add_source(move |text| text.push_str(&gauges())));
     let (mut upgraded_since, mut checked) = (Instant::now(), None::<Instant>);
     loop {

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -49,7 +49,7 @@ pub(crate) struct Hub {
     pub(crate) syncs: FairPool,
     /// The number of streams so far.
     pub(crate) serial: AtomicU64,
-    limits: std::sync::Mutex<HashMap<NodeId, Weak<NodeLimits>>>,
+    limits: parking_lot::Mutex<HashMap<NodeId, Weak<NodeLimits>>>,
 }
 
 /// The calls that one node may have in progress.
@@ -127,7 +127,7 @@ impl Hub {
 
     /// A node's limits. They last while a call holds them.
     pub(crate) fn limits_of(&self, node: NodeId) -> Arc<NodeLimits> {
-        let mut all = self.limits.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.limits.lock();
         all.get(&node).and_then(Weak::upgrade).unwrap_or_else(|| {
             if all.len() == all.capacity() {
                 all.retain(|_, limits| limits.strong_count() > 0);

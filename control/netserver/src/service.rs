@@ -305,12 +305,12 @@ mod tests {
 
     #[tokio::test]
     async fn many_requests_of_one_node_do_not_come_before_anothers() {
-        let (hub, order) = (Hub::default(), std::sync::Mutex::new(String::new()));
-        let read = async |tenant| hub.read(tenant, |_| order.lock().unwrap().push_str(tenant)).await;
+        let (hub, order) = (Hub::default(), parking_lot::Mutex::new(String::new()));
+        let read = async |tenant| hub.read(tenant, |_| order.lock().push_str(tenant)).await;
         let (held, mut all) = (hub.state.lock().await, pin!(futures::future::join_all(["a", "a", "a", "b"].map(read))));
         assert!(poll!(&mut all).is_pending());
         drop(held);
         all.await;
-        assert_eq!(*order.lock().unwrap(), "abaa");
+        assert_eq!(*order.lock(), "abaa");
     }
 }

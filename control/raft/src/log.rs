@@ -4,11 +4,12 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
+use parking_lot::Mutex;
 use rocksdb::{Direction, IteratorMode, WriteBatch};
 use skep_telemetry::{Component, Histogram, Labels};
 use tokio::sync::{mpsc, watch};
@@ -105,12 +106,8 @@ impl Log {
         Log { syncs: Some(syncs), leads_unsynced: Some(member), ..self }
     }
 
-    fn recent(&self) -> MutexGuard<'_, Recent> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn read(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
-        if let Some(entries) = self.recent().read(start, end) {
+        if let Some(entries) = self.recent.lock().read(start, end) {
             return Ok(entries);
         }
         self.run(move |db| read(db, start, end, bytes_max)).await
@@ -187,7 +184,7 @@ impl RaftLogStorage<Config> for Log {
         }
         let Some(syncs) = &self.syncs else {
             self.run(move |db| db.write(batch, false).and_then(|()| sync(db))).await?;
-            self.recent().append(entries);
+            self.recent.lock().append(entries);
             callback.io_completed(Ok(()));
             return Ok(());
         };
@@ -196,12 +193,12 @@ impl RaftLogStorage<Config> for Log {
         } else {
             self.run(move |db| db.write(batch, false)).await?;
         }
-        self.recent().append(entries);
+        self.recent.lock().append(entries);
         syncs.send(callback).await.map_err(|_| io::Error::other("the task that syncs the log has ended"))
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        self.recent().0.clear();
+        self.recent.lock().0.clear();
         let first = last.map_or(0, |last| last.index + 1);
         self.run(move |db| {
             let mut batch = WriteBatch::default();
@@ -221,7 +218,7 @@ impl RaftLogStorage<Config> for Log {
                 return Err(io::Error::other("the snapshot was not installed"));
             }
         }
-        self.recent().0.retain(|entry| entry.log_id.index > log_id.index);
+        self.recent.lock().0.retain(|entry| entry.log_id.index > log_id.index);
         self.run(move |db| {
             let mut batch = WriteBatch::default();
             db.put_meta(&mut batch, db::PURGED, &log_id);

@@ -10,8 +10,8 @@ use std::io::{self, Seek};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rocksdb::{IteratorMode, WriteBatch};
 use skep_store::Position;
 
@@ -170,7 +170,7 @@ impl Snapshots {
 
     /// Renames a complete snapshot to `current`, unless that is newer.
     fn replace(&self, path: &Path, meta: &SnapshotMeta) -> io::Result<()> {
-        let _guard = self.replace.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.replace.lock();
         if self.current().is_some_and(|(current, _)| current.last_log_id > meta.last_log_id) {
             return fs::remove_file(path);
         }

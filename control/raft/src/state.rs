@@ -1,8 +1,9 @@
 //! The state that a member's tasks share: the database, the state machine, and the newest revision.
 
 use std::io;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use serde::{Deserialize, Serialize};
 use skep_store::{Error, Header, Range, RangeResult, Revision, StateMachine, StoreError, WatchBatch, WatchLogLimits};
 use tokio::sync::{Notify, watch};
@@ -62,11 +63,11 @@ impl State {
     /// A panic while the lock is held is a bug, which Raft reports as fatal. Readers still get the
     /// old state.
     pub(crate) fn machine(&self) -> RwLockReadGuard<'_, StateMachine> {
-        self.machine.read().unwrap_or_else(PoisonError::into_inner)
+        self.machine.read()
     }
 
     pub(crate) fn machine_mut(&self) -> RwLockWriteGuard<'_, StateMachine> {
-        self.machine.write().unwrap_or_else(PoisonError::into_inner)
+        self.machine.write()
     }
 
     pub(crate) fn tip(&self) -> watch::Receiver<Tip> {
@@ -107,7 +108,7 @@ impl State {
     pub(crate) async fn range(self: Arc<Self>, range: Range) -> Result<RangeResult, StoreError> {
         // Reading one cached key is faster than a switch to another thread.
         if range.end.is_none()
-            && let Ok(machine) = self.machine.try_read()
+            && let Some(machine) = self.machine.try_read()
             && let Ok(result) = machine.range(&range, &Cached(&self.db))
         {
             return Ok(result);
@@ -125,7 +126,7 @@ impl State {
     ) -> Result<Vec<Arc<WatchBatch>>, StoreError> {
         // The lock is held while changes are written. If it is taken, wait for it on a blocking
         // thread.
-        if let Some(batches) = self.machine.try_read().ok().and_then(|machine| machine.recent_changes(from, limit)) {
+        if let Some(batches) = self.machine.try_read().and_then(|machine| machine.recent_changes(from, limit)) {
             return Ok(batches);
         }
         blocking(move || self.machine().changes(from, limit, &Records(&self.db)).map_err(read_error))

@@ -73,7 +73,7 @@ pub struct Store {
 
 struct Inner {
     /// `None` after the store was shut down.
-    running: std::sync::RwLock<Option<Arc<Running>>>,
+    running: parking_lot::RwLock<Option<Arc<Running>>>,
     /// Taken by the first shutdown. Later ones wait for it.
     closing: Mutex<Option<Closing>>,
     /// Closes a store whose handles are all gone.
@@ -89,7 +89,8 @@ impl Store {
     pub async fn open(options: Options) -> Result<Store, OpenError> {
         let (running, closing) = open::open(&options).await?;
         let _stop = closing.stop.clone().drop_guard();
-        let inner = Inner { running: std::sync::RwLock::new(Some(running)), closing: Mutex::new(Some(closing)), _stop };
+        let inner =
+            Inner { running: parking_lot::RwLock::new(Some(running)), closing: Mutex::new(Some(closing)), _stop };
         Ok(Store { inner: Arc::new(inner) })
     }
 
@@ -134,7 +135,7 @@ impl Store {
                 Err(error) => tracing::debug!(?error, "failed to transfer leadership"),
             }
         }
-        drop(self.inner.running.write().unwrap_or_else(std::sync::PoisonError::into_inner).take());
+        drop(self.inner.running.write().take());
         let mut closing = self.inner.closing.lock().await;
         let Some(Closing { task, closed, stop }) = closing.take() else { return Ok(()) };
         stop.cancel();
@@ -148,7 +149,7 @@ impl Store {
     }
 
     pub(crate) fn running(&self) -> Result<Arc<Running>, StoreError> {
-        let running = self.inner.running.read().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
+        let running = self.inner.running.read().clone();
         let running = running.ok_or(StoreError::Stopped)?;
         running.state.check()?;
         Ok(running)

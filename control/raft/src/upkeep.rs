@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skep_clock::InstantExt as _;
 use skep_store::{Lease, LeaseOp, Revision, StoreError};
 use tokio::time::Instant;
@@ -26,7 +27,7 @@ pub(crate) struct Deadlines(Mutex<HashMap<i64, (u64, Instant)>>);
 impl Deadlines {
     /// Syncs with the current leases. Returns the expired ones.
     fn update(&self, leases: impl Iterator<Item = Lease>) -> Vec<Lease> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         let (now, mut before) = (Instant::now(), std::mem::take(&mut *known));
         let mut over = Vec::new();
         for lease in leases {
@@ -44,7 +45,7 @@ impl Deadlines {
 
     /// The remaining TTL of a lease.
     pub(crate) fn left(&self, lease: &Lease) -> Duration {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.lock();
         match known.get(&lease.id) {
             Some((renewal, deadline)) if *renewal == lease.renewal => deadline.duration_since(Instant::now()),
             _ => Duration::from_secs(lease.ttl_s),

@@ -2,8 +2,9 @@
 
 use std::any::Any;
 use std::marker::PhantomData;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use skep_informer::{Informer, Informers, Watchable};
 
 use crate::framework::ClusterEvent;
@@ -56,7 +57,7 @@ impl Handle {
     /// The singleton of a type, created by the first call. Each profile has its own plugins, so
     /// their reservations must be kept here.
     pub fn shared<T: Any + Send + Sync>(&self, make: impl FnOnce() -> T) -> Arc<T> {
-        let all = || self.shared.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = || self.shared.lock();
         let known = all().iter().find_map(|held| Arc::clone(held).downcast().ok());
         known.unwrap_or_else(|| {
             let made = Arc::new(make());

@@ -10,12 +10,13 @@ mod state;
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
 use k8s_openapi::api::core::v1::{EventSource, Pod};
 use kube::Client;
+use parking_lot::Mutex;
 use skep_fair::{FairPool, PoolLimits};
 use skep_informer::{Informer, Informers, Recorder};
 use skep_supervisor::{Panic, catch_future};
@@ -94,7 +95,7 @@ struct Shared {
 
 impl Shared {
     fn with<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
-        f(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.state.lock())
     }
 
     /// Like [`Shared::with`], and wakes the loop.

@@ -4,13 +4,14 @@
 //! get the same volume.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::PostParams;
 use kube::{Api, Client};
+use parking_lot::Mutex;
 use skep_clock::InstantExt as _;
 use skep_informer::Informer;
 use skep_registry::{
@@ -72,10 +73,6 @@ impl VolumeBinder {
         }
     }
 
-    fn assumed(&self) -> MutexGuard<'_, Assumed> {
-        self.assumed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The current state of a pod's volumes.
     pub(crate) fn observe(&self, pod: &Pod) -> PodVolumes {
         let mut volumes = PodVolumes::default();
@@ -94,7 +91,7 @@ impl VolumeBinder {
     fn add_claim(&self, volumes: &mut PodVolumes, pod: &Pod, wanted: &PodClaim) -> Result<(), String> {
         let (key, name) = (claim_key(pod, &wanted.name), &wanted.name);
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        let assumed = self.assumed().claims.get(&key).cloned();
+        let assumed = self.assumed.lock().claims.get(&key).cloned();
         let Some(claim) = assumed.or_else(|| self.claims.get(namespace, name)) else {
             return Err(if wanted.is_ephemeral {
                 format!("waiting for ephemeral volume controller to create the persistentvolumeclaim {name:?}")
@@ -145,7 +142,7 @@ impl VolumeBinder {
         let text = |text: &Option<String>| text.clone().unwrap_or_default();
         let mut found = self.volume_index.reserved(&text(&claim.metadata.namespace), &text(&claim.metadata.name));
         found.extend(self.volume_index.free(claim_class(claim).unwrap_or_default()));
-        let assumed = self.assumed();
+        let assumed = self.assumed.lock();
         for volume in &mut found {
             if let Some(newer) = assumed.volumes.get(&text(&volume.metadata.name)) {
                 *volume = Arc::clone(newer);
@@ -162,7 +159,7 @@ impl VolumeBinder {
                 let api: Api<PersistentVolume> = Api::all(client.clone());
                 let written = api.replace(&name, &PostParams::default(), volume).await;
                 self.volumes.record(written.map_err(|error| skep_informer::describe(&error))?);
-                self.assumed().volumes.remove(&name);
+                self.assumed.lock().volumes.remove(&name);
             }
             Binding::Provision(claim) => {
                 let name = claim.metadata.name.clone().unwrap_or_default();
@@ -170,7 +167,7 @@ impl VolumeBinder {
                 let api: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &namespace);
                 let written = api.replace(&name, &PostParams::default(), claim).await;
                 self.claims.record(written.map_err(|error| skep_informer::describe(&error))?);
-                self.assumed().claims.remove(&format!("{namespace}/{name}"));
+                self.assumed.lock().claims.remove(&format!("{namespace}/{name}"));
             }
             Binding::Decided(_) => {}
         }
@@ -185,7 +182,7 @@ impl VolumeBinder {
         let current = current.ok_or_else(|| format!("persistentvolumeclaim {name:?} not found"))?;
         if !is_fully_bound(&current) {
             let is_decided = is_decided(&current, node, self.candidates(&current).iter())
-                || self.assumed().claims.values().any(|assumed| assumed.metadata.uid == claim.metadata.uid);
+                || self.assumed.lock().claims.values().any(|assumed| assumed.metadata.uid == claim.metadata.uid);
             return if is_decided { Ok(false) } else { Err(format!("provisioning failed for PVC {name:?}")) };
         }
         let volume = volume_name(&current).unwrap_or_default();
@@ -203,7 +200,7 @@ impl VolumeBinder {
         if bindings.is_empty() {
             return Ok(());
         }
-        let mut assumed = self.assumed();
+        let mut assumed = self.assumed.lock();
         for binding in &bindings {
             match binding {
                 Binding::Volume(_, volume) => {
@@ -222,7 +219,7 @@ impl VolumeBinder {
 
     /// Forgets the decisions for a pod. Written ones are not undone.
     pub(crate) fn release(&self, pod: &PodInfo) {
-        let mut assumed = self.assumed();
+        let mut assumed = self.assumed.lock();
         for binding in assumed.bindings.remove(pod.uid()).unwrap_or_default() {
             match binding {
                 Binding::Volume(_, volume) => {
@@ -245,7 +242,7 @@ impl VolumeBinder {
         node: &str,
         within: Duration,
     ) -> Result<(), String> {
-        let Some(bindings) = self.assumed().bindings.get(pod.uid()).cloned() else { return Ok(()) };
+        let Some(bindings) = self.assumed.lock().bindings.get(pod.uid()).cloned() else { return Ok(()) };
         for binding in &bindings {
             self.write(client, binding).await?;
         }

@@ -10,11 +10,12 @@ use std::fs;
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use parking_lot::{Mutex, RwLock};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PublicKeyData, SanType, SerialNumber,
@@ -200,14 +201,14 @@ impl CertificateAuthority {
         if keys.bundle_pem == self.keys().bundle_pem {
             return Ok(());
         }
-        let pinned = self.pinned.lock().unwrap_or_else(PoisonError::into_inner);
+        let pinned = self.pinned.lock();
         self.clients.send_replace(ClientCas::new(&keys.bundle_pem, pinned.clone())?);
-        *self.keys.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
+        *self.keys.write() = Arc::new(keys);
         Ok(())
     }
 
     fn pin(&self, fingerprints: HashSet<String>) -> Result<()> {
-        let mut pinned = self.pinned.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pinned = self.pinned.lock();
         if *pinned != fingerprints {
             self.clients.send_replace(ClientCas::new(&self.keys().bundle_pem, fingerprints.clone())?);
             *pinned = fingerprints;
@@ -227,7 +228,7 @@ impl CertificateAuthority {
     }
 
     fn keys(&self) -> Arc<Keys> {
-        Arc::clone(&self.keys.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.keys.read())
     }
 
     /// The private key that signs, PKCS#8.

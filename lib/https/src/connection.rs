@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 use std::os::fd::{AsRawFd as _, RawFd};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use nix::sys::socket::{Shutdown, shutdown};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
@@ -79,12 +80,8 @@ struct State {
 }
 
 impl State {
-    fn open(&self) -> MutexGuard<'_, Option<(RawFd, Vec<Permit>)>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn close(&self) {
-        if let Some((socket, _)) = &*self.open() {
+        if let Some((socket, _)) = &*self.open.lock() {
             // This also wakes the owner of an upgraded connection. It fails if the peer has gone.
             let _closed = shutdown(*socket, Shutdown::Both);
         }
@@ -133,7 +130,7 @@ impl Connections {
     /// The next connection. At the limit, an older unauthenticated one is closed. Cancel safe.
     pub async fn accept(&self, listener: &TcpListener) -> Socket {
         loop {
-            if self.table().unauthenticated.is_full() {
+            if self.0.table.lock().unauthenticated.is_full() {
                 // Lets the tasks of evicted connections release their file descriptors.
                 tokio::task::yield_now().await;
             }
@@ -146,7 +143,7 @@ impl Connections {
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept a connection; retrying");
                     if matches!(error.raw_os_error(), Some(nix::libc::EMFILE | nix::libc::ENFILE)) {
-                        self.evict(&mut self.table(), None);
+                        self.evict(&mut self.0.table.lock(), None);
                     }
                     tokio::time::sleep(ACCEPT_WAIT).await;
                 }
@@ -157,7 +154,7 @@ impl Connections {
     fn admit(&self, stream: TcpStream, peer: SocketAddr) -> Option<Socket> {
         let source = Source::from(peer.ip());
         skep_streaming::prepare(&stream);
-        let mut table = self.table();
+        let mut table = self.0.table.lock();
         if table.unauthenticated.is_full() && !self.evict(&mut table, Some(source)) {
             return None;
         }
@@ -186,10 +183,6 @@ impl Connections {
         count_refusal(self.0.what, "evicted");
         true
     }
-
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Connection {
@@ -215,7 +208,7 @@ impl Connection {
             return Ok(());
         }
         let account = account();
-        let mut table = self.connections.table();
+        let mut table = self.connections.0.table.lock();
         if self.account().is_none() {
             self.hold(self.connections.0.authenticated.take(&account, 1)?);
             table.unauthenticated.remove(self.state.id);
@@ -226,7 +219,7 @@ impl Connection {
 
     /// Keeps a permit until the socket is closed. For connections that are upgraded.
     pub(crate) fn hold(&self, permit: Permit) {
-        if let Some((_, permits)) = &mut *self.state.open() {
+        if let Some((_, permits)) = &mut *self.state.open.lock() {
             permits.push(permit);
         }
     }
@@ -261,7 +254,7 @@ impl Connection {
     /// When `distrust` completes, stops the connection from taking requests, and closes it after a
     /// timeout, also if it was upgraded. Only the first call for each `credential` counts.
     pub fn drain_after<F: Future<Output = ()> + Send + 'static>(&self, credential: &str, distrust: impl FnOnce() -> F) {
-        let mut credentials = self.state.credentials.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut credentials = self.state.credentials.lock();
         if credentials.iter().any(|known| known == credential) {
             return;
         }
@@ -328,8 +321,8 @@ impl Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         let Connection { state, connections } = &self.connection;
-        connections.table().unauthenticated.remove(state.id);
-        state.open().take();
+        connections.0.table.lock().unauthenticated.remove(state.id);
+        state.open.lock().take();
         state.closed.cancel();
     }
 }

@@ -1,10 +1,11 @@
 //! A resource that accounts share, such as connections, watches or bytes.
 
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 
 use http::{HeaderValue, Response, StatusCode, header};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use parking_lot::Mutex;
 use skep_telemetry::{Counter, Family, Labels, Registry};
 
 use crate::account::Account;
@@ -132,7 +133,7 @@ impl Quota {
         let Shared { what, total_max, users_max, account_max, crowded_max, .. } = *self.0;
         let amount = amount.min(account_max);
         let unreserved = if account.is_system() { 0 } else { amount };
-        let mut used = self.lock();
+        let mut used = self.0.used.lock();
         let is_crowded = used.total + amount > total_max - total_max / 4;
         let account_max = if is_crowded { account_max.min(crowded_max) } else { account_max };
         let own = used.accounts.get(account).map_or(amount, |own| own + amount);
@@ -152,15 +153,11 @@ impl Quota {
         drop(used);
         Err(Refusal::new(what, reason, whose, limit))
     }
-
-    fn lock(&self) -> MutexGuard<'_, Used> {
-        self.0.used.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut used = self.quota.lock();
+        let mut used = self.quota.0.used.lock();
         used.total -= self.amount;
         used.users -= if self.account.is_system() { 0 } else { self.amount };
         match used.accounts.get_mut(&self.account) {
@@ -187,7 +184,7 @@ mod tests {
         assert_eq!(full.to_string(), "too many things: the limit for this server is 8");
         assert!(Registry::global().encode().contains("skep_limit_refusals_total{limit=\"things\",reason=\"total\"} 2"));
         drop(held);
-        assert!(quota.lock().accounts.is_empty());
+        assert!(quota.0.used.lock().accounts.is_empty());
         let _all = [(); 4].map(|()| quota.take(&Account::ControlPlane, 2).unwrap());
     }
 

@@ -1,8 +1,9 @@
 //! TLS settings of a listener whose client CAs can change while it runs.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::ring::default_provider;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -113,7 +114,7 @@ impl Acceptor {
     }
 
     pub(crate) fn current(&self) -> Handshakes {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if current.cas.as_ref().is_some_and(|(used, latest)| !latest.borrow().is(used)) {
             *current = Handshakes::new(&self.tls);
         }

@@ -1,9 +1,10 @@
 //! One object in the cache.
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tracing::error;
 
@@ -48,7 +49,7 @@ impl<K: DeserializeOwned> Entry<K> {
     /// The watch delivered the same version: from now on its bytes are kept instead of the decoded
     /// object.
     pub(crate) fn confirm(&self, json: Json, recent: &RecentlyDecoded<K>) {
-        let mut content = self.content.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut content = self.content.lock();
         if let Content::Object(object) = &*content {
             recent.insert(self.id, object, json.len());
             *content = Content::Json(json);
@@ -57,7 +58,7 @@ impl<K: DeserializeOwned> Entry<K> {
 
     /// The size as JSON; 0 until the watch has delivered the object.
     pub(crate) fn bytes(&self) -> usize {
-        match &*self.content.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.content.lock() {
             Content::Object(_) => 0,
             Content::Json(json) => json.len(),
         }
@@ -65,7 +66,7 @@ impl<K: DeserializeOwned> Entry<K> {
 
     /// The object; `None` if the bytes cannot be decoded.
     pub(crate) fn object(&self, recent: &RecentlyDecoded<K>) -> Option<Arc<K>> {
-        let content = self.content.lock().unwrap_or_else(PoisonError::into_inner);
+        let content = self.content.lock();
         let json = match &*content {
             Content::Object(object) => return Some(Arc::clone(object)),
             Content::Json(json) => json,
@@ -101,16 +102,16 @@ impl<K> Default for RecentlyDecoded<K> {
 
 impl<K> RecentlyDecoded<K> {
     fn find(&self, id: u64) -> Option<Arc<K>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).objects.get(&id).cloned()
+        self.0.lock().objects.get(&id).cloned()
     }
 
     /// Drops the decoded object of an entry that is no longer in the cache.
     pub(crate) fn remove(&self, entry: &Entry<K>) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).objects.remove(&entry.id);
+        self.0.lock().objects.remove(&entry.id);
     }
 
     fn insert(&self, id: u64, object: &Arc<K>, bytes: usize) {
-        let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.0.lock();
         recent.bytes += bytes;
         while (recent.ids.len() == RECENT_LEN_MAX || recent.bytes > RECENT_BYTES_MAX)
             && let Some((oldest, bytes)) = recent.ids.pop_front()

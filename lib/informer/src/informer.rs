@@ -2,11 +2,12 @@
 
 use std::fmt::Debug;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 
 use futures::{Stream, StreamExt};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Resource;
+use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
 use skep_supervisor::catch;
 use tokio::sync::watch;
@@ -88,7 +89,7 @@ impl<K: Watchable> Informer<K> {
     where
         Handler<K>: 'static,
     {
-        if let Some(handlers) = &mut *self.handlers() {
+        if let Some(handlers) = &mut *self.shared.handlers.lock() {
             Arc::make_mut(handlers).push(Arc::new(handler));
         }
     }
@@ -131,17 +132,13 @@ impl<K: Watchable> Informer<K> {
 
     /// Drops the handlers. They may own this informer, and would keep its cache allocated.
     pub(crate) fn stop(&self) {
-        let handlers = self.handlers().take();
+        let handlers = self.shared.handlers.lock().take();
         drop(handlers);
-    }
-
-    fn handlers(&self) -> MutexGuard<'_, Option<Arc<Vec<Handler<K>>>>> {
-        self.shared.handlers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Calls the handlers for each change. Only one change is decoded at a time.
     fn notify(&self, changes: impl IntoIterator<Item = EntryChange<K>>) {
-        let handlers = self.handlers().clone().unwrap_or_default();
+        let handlers = self.shared.handlers.lock().clone().unwrap_or_default();
         for change in changes.into_iter().flat_map(|change| self.read(|cache| cache.decode_change(&change)).split()) {
             for handler in handlers.iter() {
                 if let (Err(error), Some(object)) = (catch(|| handler(&change)), change.latest()) {
@@ -153,11 +150,11 @@ impl<K: Watchable> Informer<K> {
     }
 
     pub(crate) fn read<T>(&self, f: impl FnOnce(&Cache<K>) -> T) -> T {
-        f(&self.shared.cache.read().unwrap_or_else(PoisonError::into_inner))
+        f(&self.shared.cache.read())
     }
 
     fn write<T>(&self, f: impl FnOnce(&mut Cache<K>) -> T) -> T {
-        f(&mut self.shared.cache.write().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.shared.cache.write())
     }
 }
 
@@ -208,13 +205,13 @@ mod tests {
         let index = informer.index("name", |object| vec![checked_name(object)]);
         informer.on_change(|change| drop(checked_name(change.latest().unwrap())));
         let names = Arc::clone(&seen);
-        informer.on_change(move |change| names.lock().unwrap().push(change.latest().unwrap().name_any()));
+        informer.on_change(move |change| names.lock().push(change.latest().unwrap().name_any()));
         for name in ["planted", "other"] {
             let metadata =
                 ObjectMeta { name: Some(name.into()), resource_version: Some("1".into()), ..Default::default() };
             informer.record(ConfigMap { metadata, ..ConfigMap::default() });
         }
-        assert_eq!(*seen.lock().unwrap(), ["planted", "other"]);
+        assert_eq!(*seen.lock(), ["planted", "other"]);
         assert_eq!(index.keys(), ["other"]);
         assert_eq!(informer.names().len(), 2);
     }
@@ -226,7 +223,7 @@ mod tests {
         informer.on_change(move |change| {
             let [old, new] =
                 [&change.old, &change.new].map(|it| it.as_ref().and_then(|it| it.uid()).unwrap_or_default());
-            changes.lock().unwrap().push(format!("{old}>{new}"));
+            changes.lock().push(format!("{old}>{new}"));
         });
         for (version, uid) in [(1, "a"), (2, "a"), (3, "b")] {
             let (name, uid, resource_version) = (Some("x".into()), Some(uid.into()), Some(version.to_string()));
@@ -235,6 +232,6 @@ mod tests {
             informer.write(|cache| cache.on_apply(raw(&ConfigMap { metadata, ..ConfigMap::default() })));
             informer.notify(informer.write(|cache| cache.end_list(version)));
         }
-        assert_eq!(*seen.lock().unwrap(), [">a", "a>a", "a>", ">b"]);
+        assert_eq!(*seen.lock(), [">a", "a>a", "a>", ">b"]);
     }
 }

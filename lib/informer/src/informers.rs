@@ -2,10 +2,11 @@
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use kube::Client;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::informer::{Informer, Watchable};
@@ -53,7 +54,7 @@ impl Informers {
         K: Watchable,
         K::DynamicType: Default,
     {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         let key = (TypeId::of::<K>(), selector);
         if let Some(informer) = known.informers.get(&key).and_then(|any| any.downcast_ref::<Informer<K>>()) {
             return informer.clone();
@@ -82,7 +83,7 @@ impl Informers {
     /// Waits until every informer has its first list. Returns false if the process stops before
     /// that.
     pub async fn synced(&self) -> bool {
-        let waits = self.known.lock().unwrap_or_else(PoisonError::into_inner).waits.clone();
+        let waits = self.known.lock().waits.clone();
         let all = futures::future::join_all(waits.iter().map(|wait| wait()));
         tokio::select! {
             () = self.stop.cancelled() => false,

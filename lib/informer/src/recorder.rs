@@ -2,7 +2,7 @@
 //! one, and similar events are combined.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Client, Resource};
+use parking_lot::Mutex;
 use serde_json::json;
 use skep_fair::FairQueue;
 use tokio::sync::mpsc;
@@ -56,13 +57,9 @@ pub struct Recorder {
 struct Queue(Arc<Mutex<FairQueue<Emitted>>>);
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, FairQueue<Emitted>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Events have a bounded size, so each counts the same.
     fn pop(&self) -> Option<Emitted> {
-        let mut queue = self.lock();
+        let mut queue = self.0.lock();
         let (turn, emitted) = queue.pop()?;
         queue.finish(turn, Duration::ZERO);
         Some(emitted)
@@ -108,7 +105,7 @@ impl Recorder {
         if message.len() > MESSAGE_BYTES_MAX {
             message = format!("{} ...", prefix(&message, MESSAGE_BYTES_MAX - " ...".len()));
         }
-        let (namespace, mut queue) = (regarding.namespace.clone().unwrap_or_default(), self.queue.lock());
+        let (namespace, mut queue) = (regarding.namespace.clone().unwrap_or_default(), self.queue.0.lock());
         let has_few = queue.len_of(&namespace) < CROWDED_NAMESPACE_LEN_MAX;
         if queue.len() >= if has_few { 4 * QUEUE_LEN_MAX } else { QUEUE_LEN_MAX } {
             return debug!(reason, namespace, "event queue full; dropping event");

@@ -1,13 +1,14 @@
 //! One watch of a resource for several parts of a process, without a cache.
 
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, future};
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{Config, Event, watcher};
 use kube::{Api, Client, Resource};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -104,7 +105,7 @@ impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + S
     /// The events for one run. The stream never ends: if the shared watch does, a private one takes
     /// over.
     pub fn events(&self) -> Events<K> {
-        let shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let shared = self.shared.lock().take();
         futures::stream::iter(shared).flatten().chain(watch(&self.client, self.config.clone())).boxed()
     }
 }

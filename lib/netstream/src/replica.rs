@@ -1,9 +1,10 @@
 //! A node's copy of its entries, and the changes that each reader has yet to see.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
 use skep_netmodel::ObjectName;
 use tokio::sync::{Notify, watch};
@@ -116,7 +117,7 @@ impl Replica {
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock()
     }
 
     /// Changes the state, and publishes the revision that all readers have marked.

@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
 
@@ -21,7 +22,7 @@ pub(crate) struct Offload(Arc<Mutex<HashMap<String, Instant>>>);
 impl Offload {
     pub(crate) async fn run<F: Future>(&self, namespace: &str, mut work: Pin<&mut F>) -> F::Output {
         let poll = std::future::poll_fn(|context| {
-            let (is_slow, began) = (self.lock().get(namespace).is_some_and(is_recent), Instant::now());
+            let (is_slow, began) = (self.0.lock().get(namespace).is_some_and(is_recent), Instant::now());
             let polled = match is_slow && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
                 true => tokio::task::block_in_place(|| work.as_mut().poll(context)),
                 false => work.as_mut().poll(context),
@@ -34,14 +35,10 @@ impl Offload {
 
     fn record(&self, namespace: &str, poll_time: Duration) {
         if poll_time > POLL_TIME_MAX {
-            let mut slow = self.lock();
+            let mut slow = self.0.lock();
             slow.retain(|_, at| is_recent(at));
             slow.insert(namespace.to_owned(), Instant::now());
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

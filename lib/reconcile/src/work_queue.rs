@@ -1,8 +1,9 @@
 //! The handle for adding keys to a work queue.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use parking_lot::Mutex;
 use skep_fair::{FairPool, PoolLimits};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -91,7 +92,7 @@ impl<K: Key> WorkQueue<K> {
     /// Like [`WorkQueue::change`], but does not wake the dispatcher: the dispatcher itself calls
     /// this.
     pub(crate) fn with<T>(&self, f: impl FnOnce(&mut State<K>) -> T) -> T {
-        f(&mut self.shared.state.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.shared.state.lock())
     }
 
     pub(crate) async fn changed(&self) {

@@ -5,9 +5,9 @@ use std::backtrace::Backtrace;
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use futures::FutureExt as _;
+use parking_lot::Mutex;
 use skep_telemetry::Registry;
 
 /// Panic messages can quote input, so they are truncated to this many characters.
@@ -70,7 +70,7 @@ pub fn install_panic_hook() {
     std::panic::set_hook(Box::new(move |info| {
         panics.inc();
         let location = info.location().map(ToString::to_string).unwrap_or_default();
-        let is_first = seen.lock().unwrap_or_else(PoisonError::into_inner).insert(location.clone());
+        let is_first = seen.lock().insert(location.clone());
         let backtrace = is_first.then(Backtrace::force_capture).map(tracing::field::display);
         let error = message(info.payload());
         tracing::error!(location, error, backtrace, "panicked; this is a bug in Skep, please report it");

@@ -1,6 +1,8 @@
 //! Metric families by name, and their text format.
 
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
+
+use parking_lot::Mutex;
 
 pub use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::family::MetricConstructor;
@@ -76,7 +78,7 @@ impl Registry {
     /// Adds a function that writes metrics with [`write_metric`](crate::write_metric) on each
     /// scrape. It must be fast, and must not keep alive anything that ends before the process.
     pub fn add_source(&self, source: impl Fn(&mut String) + Send + Sync + 'static) {
-        self.sources.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(source));
+        self.sources.lock().push(Box::new(source));
     }
 
     /// Registers counters, e.g. `skep_reconcile_retries` (exposed as
@@ -122,14 +124,14 @@ impl Registry {
         self.with(|registry| prometheus_client::encoding::text::encode(&mut open, registry))
             .expect("writing to a String does not fail");
         let mut text = text::of_open_metrics(&open);
-        for source in &*self.sources.lock().unwrap_or_else(PoisonError::into_inner) {
+        for source in &*self.sources.lock() {
             source(&mut text);
         }
         text
     }
 
     fn with<T>(&self, f: impl FnOnce(&mut prometheus_client::registry::Registry) -> T) -> T {
-        f(&mut self.inner.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.inner.lock())
     }
 }
 

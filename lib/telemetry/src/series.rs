@@ -1,7 +1,8 @@
 //! Finds the series of a hot path in one lookup.
 
 use std::collections::BTreeMap;
-use std::sync::{PoisonError, RwLock};
+
+use parking_lot::RwLock;
 
 /// Handles of series by their label values. A lookup in a [`Family`](crate::Family) allocates each
 /// value, and hashes each name and value. Only for families whose series are never removed.
@@ -23,10 +24,10 @@ impl<T> SeriesCache<T> {
     /// Calls `record` with the series of these values, which `find` returns the first time.
     pub fn record(&self, values: &[&str], find: impl FnOnce() -> T, record: impl FnOnce(&T)) {
         let key = values.join("\0");
-        if let Some(series) = self.0.read().unwrap_or_else(PoisonError::into_inner).get(&key) {
+        if let Some(series) = self.0.read().get(&key) {
             return record(series);
         }
-        record(self.0.write().unwrap_or_else(PoisonError::into_inner).entry(key).or_insert_with(find));
+        record(self.0.write().entry(key).or_insert_with(find));
     }
 }
 

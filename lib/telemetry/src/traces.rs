@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -17,6 +17,7 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider, SpanData, SpanExporter};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::runtime::Runtime;
 use tracing::{Metadata, Span, Subscriber};
@@ -166,7 +167,7 @@ pub struct RecordedSpans(Arc<Mutex<Vec<SpanData>>>);
 
 impl SpanExporter for RecordedSpans {
     fn export(&self, batch: Vec<SpanData>) -> impl Future<Output = OTelSdkResult> + Send {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(batch);
+        self.0.lock().extend(batch);
         std::future::ready(Ok(()))
     }
 }
@@ -175,7 +176,7 @@ impl RecordedSpans {
     /// The spans since the last call.
     #[must_use]
     pub fn take(&self) -> Vec<SpanData> {
-        std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.0.lock())
     }
 }
 

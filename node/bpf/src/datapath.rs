@@ -21,10 +21,11 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::Flock;
+use parking_lot::{Mutex, RwLock};
 use skep_abi::{
     ABI_VERSION, BACKENDS, Backend, CONFIG_CUSTOM_ROUTING, CONFIG_DEBUG, CONFIG_DETACHED, CONFIG_DRAINING,
     CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_FOREIGN, CONFIG_INHERITS, CONFIG_JOINING, CONFIG_MASQUERADE,
@@ -48,6 +49,9 @@ use crate::loader::tracepoint::trace_drops;
 use crate::loader::{attach, grow, uplink};
 use crate::{DebugLines, EndpointSpec, Error, LinkSpec, RemovedBackend, Xdp};
 
+#[expect(clippy::disallowed_types, reason = "after a panic, the state is read from the kernel again")]
+type PoisoningMutex<T> = std::sync::Mutex<T>;
+
 /// A node's attached datapath. The programs keep running when this is dropped.
 #[derive(Debug)]
 pub struct Datapath {
@@ -56,7 +60,7 @@ pub struct Datapath {
     sizes: Sizes,
     /// Locked after `state`, if both are.
     inspector: RwLock<Arc<Inspector>>,
-    state: Mutex<State>,
+    state: PoisoningMutex<State>,
     /// Held during a policy transaction, and taken before `state`.
     pub(crate) policy_writer: Mutex<()>,
     reports: report::Reports,
@@ -158,7 +162,7 @@ impl Datapath {
             attach_points,
             sizes: options.sizes,
             inspector: RwLock::new(Arc::new(inspector)),
-            state: Mutex::new(state),
+            state: PoisoningMutex::new(state),
             policy_writer: Mutex::default(),
             reports: report::Reports::default(),
             following: Arc::default(),
@@ -375,7 +379,7 @@ impl Datapath {
 
     /// The kernel's maps. When a map grows, later calls return the new one.
     pub fn inspect(&self) -> Arc<Inspector> {
-        Arc::clone(&self.inspector.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.inspector.read())
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
@@ -474,7 +478,7 @@ impl Datapath {
             self.attach_points.attach(&self.pins, &programs)?;
         }
         let inspector = Arc::new(Inspector::open(self.pins.dir())?);
-        *self.inspector.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&inspector);
+        *self.inspector.write() = Arc::clone(&inspector);
         state.programs = Arc::new(programs);
         state.reload(&self.pins, &inspector)?;
         if state.tracer.take().is_some() {

@@ -8,9 +8,10 @@ mod shims;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -185,7 +186,7 @@ impl Containerd {
     /// The pid of its current process.
     #[must_use]
     pub fn pid(&self) -> i32 {
-        lock(&self.current).pid()
+        self.current.lock().pid()
     }
 
     /// Stops supervising it and leaves it running for the next daemon.
@@ -201,7 +202,7 @@ impl Containerd {
         self.supervisor.abort();
         // Waits for the supervisor, so that it cannot restart containerd after this.
         let _ = (&mut self.supervisor).await;
-        let process = Arc::clone(&lock(&self.current));
+        let process = Arc::clone(&self.current.lock());
         let launch = Arc::clone(&self.launch);
         let end = move || {
             process.terminate(STOP_GRACE).map_err(ContainerdError::Process)?;
@@ -238,10 +239,6 @@ impl Drop for Containerd {
     fn drop(&mut self) {
         self.supervisor.abort();
     }
-}
-
-fn lock(current: &Mutex<Arc<Process>>) -> std::sync::MutexGuard<'_, Arc<Process>> {
-    current.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the running containerd if it has the same settings. A containerd with other settings is
@@ -303,7 +300,7 @@ async fn supervise(launch: Arc<Launch>, current: Arc<Mutex<Arc<Process>>>, clien
 async fn keep_running(launch: &Launch, current: &Mutex<Arc<Process>>, client: &Client) {
     let mut backoff = BACKOFF_MIN;
     loop {
-        let process = Arc::clone(&lock(current));
+        let process = Arc::clone(&current.lock());
         let began = Instant::now();
         let exited = tokio::select! {
             exited = process.exited() => exited,
@@ -323,7 +320,7 @@ async fn keep_running(launch: &Launch, current: &Mutex<Arc<Process>>, client: &C
             backoff = backoff.saturating_mul(2).min(BACKOFF_MAX);
             match launch.spawn() {
                 Ok(process) => {
-                    *lock(current) = Arc::new(process);
+                    *current.lock() = Arc::new(process);
                     break;
                 }
                 Err(error) => {

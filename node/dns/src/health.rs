@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
@@ -19,9 +18,9 @@ use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::xfer::DnsExchange;
 use hickory_resolver::net::{DnsHandle, NetError};
 use hickory_resolver::{ConnectionProvider, PoolContext};
+use parking_lot::Mutex;
 use tokio::net::UdpSocket;
 
-use crate::query_log::lock;
 use crate::tally::{Tally, micros};
 use crate::{Stub, report};
 
@@ -51,7 +50,7 @@ pub(crate) struct CountingConnection(SocketAddr, DnsExchange<TokioRuntimeProvide
 /// Forgets all servers but these, and checks the suspect ones in the background.
 pub(crate) fn check(defaults: impl Iterator<Item = SocketAddr>, stubs: &[Stub]) {
     let of_stubs = stubs.iter().flat_map(|stub| stub.servers.iter().map(|server| (*server, stub.domain.to_ascii())));
-    let mut servers = lock(&SERVERS);
+    let mut servers = SERVERS.lock();
     servers.values_mut().for_each(|health| health.domains.clear());
     for (server, domain) in defaults.map(|server| (server, ".".to_owned())).chain(of_stubs) {
         servers.entry(server).or_default().domains.push(domain);
@@ -70,7 +69,7 @@ pub(crate) fn check(defaults: impl Iterator<Item = SocketAddr>, stubs: &[Stub]) 
 }
 
 pub(crate) fn servers() -> BTreeMap<SocketAddr, Health> {
-    lock(&SERVERS).clone()
+    SERVERS.lock().clone()
 }
 
 pub(crate) fn report() -> Vec<report::Upstream> {
@@ -86,7 +85,7 @@ pub(crate) fn report() -> Vec<report::Upstream> {
 }
 
 fn update(server: SocketAddr, change: impl FnOnce(&mut Health)) {
-    if let Some(health) = lock(&SERVERS).get_mut(&server) {
+    if let Some(health) = SERVERS.lock().get_mut(&server) {
         change(health);
     }
 }

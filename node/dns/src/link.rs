@@ -313,7 +313,7 @@ mod tests {
     fn client(search: Vec<Name>, waiting_max: usize) -> Arc<Client> {
         let mut zone = Zone::new("cluster.local.".parse().unwrap(), Vec::new());
         zone.apply(crate::Change::complete());
-        let resolver = Arc::new(Resolver::new(Arc::new(std::sync::RwLock::new(zone)), Vec::new()));
+        let resolver = Arc::new(Resolver::new(Arc::new(parking_lot::RwLock::new(zone)), Vec::new()));
         Arc::new(Client { resolver, search, waiting: Semaphore::new(waiting_max), log: Arc::default() })
     }
 

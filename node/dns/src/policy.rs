@@ -3,9 +3,9 @@
 
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use hickory_proto::rr::{Name, RData, Record};
+use parking_lot::Mutex;
 use skep_bpf::DomainRecorder;
 
 use crate::message::Reply;
@@ -36,8 +36,7 @@ impl Policy {
         let Some((name, text)) = reply.forwarded.as_ref().and_then(|name| Some((name, text(name)?))) else { return };
         let addresses = addresses(name, &reply.answers, self.ttl_min_s);
         if !addresses.is_empty()
-            && let Err(error) =
-                self.recorder.lock().unwrap_or_else(PoisonError::into_inner).record(client, &text, &addresses)
+            && let Err(error) = self.recorder.lock().record(client, &text, &addresses)
         {
             tracing::warn!(%client, name = text, %error, "failed to record an answer; policy may deny its addresses");
         }
@@ -45,7 +44,7 @@ impl Policy {
 
     /// Forgets the pods that are gone.
     pub(crate) fn sweep(&self) {
-        if let Err(error) = self.recorder.lock().unwrap_or_else(PoisonError::into_inner).sweep() {
+        if let Err(error) = self.recorder.lock().sweep() {
             tracing::warn!(%error, "failed to remove the resolved addresses of deleted pods");
         }
     }

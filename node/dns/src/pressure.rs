@@ -2,13 +2,13 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hash};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::ChildStdout;
 
-use crate::query_log::lock;
 use crate::report::Answer;
 use crate::upstream::CACHE_LEN_MAX;
 
@@ -21,7 +21,7 @@ pub(crate) struct CacheUsage(Mutex<HashMap<u64, (Instant, Duration, Arc<Answer>)
 
 impl CacheUsage {
     pub(crate) fn record(&self, query: impl Hash, ttl: Duration, answer: impl FnOnce() -> Answer) {
-        let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut answers = self.0.lock();
         if (answers.len() as u64) < CACHE_LEN_MAX {
             let hash = answers.hasher().hash_one(query);
             if answers.get(&hash).is_none_or(|(at, ttl, _)| at.elapsed() >= *ttl) {
@@ -32,14 +32,14 @@ impl CacheUsage {
 
     /// Forgets the expired answers, and returns the number of the others.
     pub(crate) fn sweep(&self) -> usize {
-        let (mut answers, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut answers, now) = (self.0.lock(), Instant::now());
         answers.retain(|_, (at, ttl, _)| now - *at < *ttl);
         answers.len()
     }
 
     /// The unexpired answers, each with its remaining seconds.
     pub(crate) fn list(&self) -> Vec<(Arc<Answer>, u64)> {
-        let (answers, now) = (lock(&self.0), Instant::now());
+        let (answers, now) = (self.0.lock(), Instant::now());
         answers
             .values()
             .filter_map(|(at, ttl, answer)| Some((Arc::clone(answer), ttl.checked_sub(now - *at)?.as_secs())))
@@ -49,14 +49,14 @@ impl CacheUsage {
 
 /// How full each cache is, from 0 to 1. Empty until a server of this process has reported.
 pub fn cache_pressure() -> impl Iterator<Item = (&'static str, f64)> {
-    let report = *LAST_REPORT.lock().unwrap_or_else(PoisonError::into_inner);
+    let report = *LAST_REPORT.lock();
     ["dns_cluster", "dns_external"].into_iter().zip(report.into_iter().flatten())
 }
 
 pub(crate) async fn read_reports(server: ChildStdout) {
     let mut lines = BufReader::new(server).lines();
     while let Ok(Some(line)) = lines.next_line().await {
-        *LAST_REPORT.lock().unwrap_or_else(PoisonError::into_inner) = serde_json::from_str(&line).ok();
+        *LAST_REPORT.lock() = serde_json::from_str(&line).ok();
     }
 }
 

@@ -4,12 +4,13 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use hickory_proto::op::Query;
 use hickory_proto::rr::{Name, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable as _, BinDecoder};
+use parking_lot::Mutex;
 
 use crate::message::Transport;
 use crate::report;
@@ -102,7 +103,7 @@ impl QueryLogs {
     pub(crate) fn open(&self, namespace: &str, name: &str) -> Arc<PodLog> {
         let pod = if name.is_empty() { String::new() } else { format!("{namespace}/{name}") };
         let new = PodLog { namespace: namespace.to_owned(), pod: pod.clone(), tables: Mutex::default() };
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let (log, deleted) = state.pods.entry(pod).or_insert((Arc::new(new), None));
         *deleted = None;
         Arc::clone(log)
@@ -110,7 +111,7 @@ impl QueryLogs {
 
     /// Removes the logs of pods that were deleted long ago, or before too many others.
     pub(crate) fn sweep(&self, now: Instant) {
-        let State { pods, removed } = &mut *lock(&self.state);
+        let State { pods, removed } = &mut *self.state.lock();
         let unused = pods.values_mut().filter(|(log, _)| Arc::strong_count(log) == 1);
         let mut deleted: Vec<_> = unused.map(|(log, since)| (*since.get_or_insert(now), Arc::clone(log))).collect();
         deleted.sort_by_key(|(since, _)| Reverse(*since));
@@ -127,7 +128,7 @@ impl QueryLogs {
 
     /// The sums of all queries since the server started.
     pub(crate) fn sums(&self) -> Sums {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let mut sums = state.removed.clone();
         state.pods.values().for_each(|(log, _)| log.add_to(&mut sums));
         sums
@@ -136,7 +137,7 @@ impl QueryLogs {
     /// The logs of one namespace, or all.
     pub(crate) fn of(&self, namespace: Option<&str>) -> Vec<Arc<PodLog>> {
         let is_wanted = |log: &&Arc<PodLog>| namespace.is_none_or(|namespace| log.namespace == namespace);
-        lock(&self.state).pods.values().map(|(log, _)| log).filter(is_wanted).cloned().collect()
+        self.state.lock().pods.values().map(|(log, _)| log).filter(is_wanted).cloned().collect()
     }
 
     /// The recent queries after a cursor, oldest first.
@@ -151,7 +152,7 @@ impl QueryLogs {
         let mut rows = Vec::new();
         for log in self.of(namespace) {
             let is_new = |entry: &&Entry| (after + 1..=until).contains(&cursor(entry));
-            let entries: Vec<Entry> = lock(&log.tables).recent.iter().filter(is_new).cloned().collect();
+            let entries: Vec<Entry> = log.tables.lock().recent.iter().filter(is_new).cloned().collect();
             rows.extend(entries.iter().map(|entry| report::Query {
                 time_us: now_us.saturating_sub(until - cursor(entry)),
                 cursor: cursor(entry),
@@ -172,7 +173,7 @@ impl QueryLogs {
 impl PodLog {
     /// Records an encoded answer of this server.
     pub(crate) fn record(&self, answer: &[u8], exchange: Exchange) {
-        let tables = &mut *lock(&self.tables);
+        let tables = &mut *self.tables.lock();
         let oldest = if tables.recent.len() == POD_QUERIES_MAX { tables.recent.pop_front() } else { None };
         let mut kept = oldest.map(|entry| entry.answer).unwrap_or_default();
         kept.clear();
@@ -203,7 +204,7 @@ impl PodLog {
 
     /// The pod's totals by name.
     pub(crate) fn names(&self) -> Vec<report::Total> {
-        let tables = lock(&self.tables);
+        let tables = self.tables.lock();
         let (names, rest) = (tables.names.clone(), tables.rest.responses.clone());
         drop(tables);
         names.iter().filter_map(|(name, tally)| self.row(name, tally)).chain(self.row(&[], &rest)).collect()
@@ -219,7 +220,7 @@ impl PodLog {
     }
 
     fn add_to(&self, sums: &mut Sums) {
-        let tables = lock(&self.tables);
+        let tables = self.tables.lock();
         add_each(sums.requests.as_flattened_mut(), tables.rest.requests.as_flattened());
         tables.names.values().chain([&tables.rest.responses]).for_each(|tally| sums.responses.add(tally));
     }
@@ -239,10 +240,6 @@ impl Tables {
         }
         self.names.entry(name.into()).or_default()
     }
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(crate) fn describe(name: &Name, kind: RecordType, code: u16, records: &[Record]) -> report::Answer {

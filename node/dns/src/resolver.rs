@@ -2,17 +2,17 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::rdata::CNAME;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::answer_cache::AnswerCache;
 use crate::message::Reply;
 use crate::policy::Policy;
-use crate::query_log::lock;
 use crate::upstream::{Stub, Upstreams};
 use crate::zone::{Answer, Found, Zone};
 
@@ -50,7 +50,7 @@ impl Resolver {
     /// servers.
     pub(crate) fn new(zone: Arc<RwLock<Zone>>, stubs: Vec<Stub>) -> Self {
         let (namespace, servers, children, upstreams, turn, known) = Default::default();
-        let domain = zone.read().unwrap_or_else(PoisonError::into_inner).domain().clone();
+        let domain = zone.read().domain().clone();
         Self { namespace, zone, domain, servers, children, upstreams, stubs, turn, known, policy: None }
     }
 
@@ -59,7 +59,7 @@ impl Resolver {
         let (namespace, servers, policy) = (namespace.to_owned(), Arc::clone(&self.servers), self.policy.clone());
         let child =
             Arc::new(Self { namespace, servers, policy, ..Self::new(Arc::clone(&self.zone), self.stubs.clone()) });
-        let mut children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut children = self.children.lock();
         children.retain(|child| child.strong_count() > 0);
         children.push(Arc::downgrade(&child));
         child
@@ -67,12 +67,12 @@ impl Resolver {
 
     /// Sets the servers for all names outside the zone, in all namespaces. This empties the caches.
     pub(crate) fn set_upstreams(&self, servers: &[SocketAddr]) {
-        *self.servers.lock().unwrap_or_else(PoisonError::into_inner) = servers.into();
+        *self.servers.lock() = servers.into();
     }
 
     fn upstreams(&self) -> Arc<Upstreams> {
-        let servers = Arc::clone(&self.servers.lock().unwrap_or_else(PoisonError::into_inner));
-        let mut held = self.upstreams.lock().unwrap_or_else(PoisonError::into_inner);
+        let servers = Arc::clone(&self.servers.lock());
+        let mut held = self.upstreams.lock();
         held.take_if(|(former, _)| !Arc::ptr_eq(former, &servers));
         let new = || (Arc::clone(&servers), Arc::new(Upstreams::new(&servers, &self.stubs)));
         Arc::clone(&held.get_or_insert_with(new).1)
@@ -81,32 +81,32 @@ impl Resolver {
     /// The resolver of one namespace, or those of all.
     pub(crate) fn children(&self, namespace: Option<&str>) -> Vec<Arc<Self>> {
         let is_wanted = |child: &Arc<Self>| namespace.is_none_or(|namespace| child.namespace == namespace);
-        lock(&self.children).iter().filter_map(Weak::upgrade).filter(is_wanted).collect()
+        self.children.lock().iter().filter_map(Weak::upgrade).filter(is_wanted).collect()
     }
 
     /// The caches of external names, if they are in use.
     pub(crate) fn caches(&self) -> Option<Arc<Upstreams>> {
-        let (servers, upstreams) = lock(&self.upstreams).clone()?;
-        Arc::ptr_eq(&servers, &lock(&self.servers)).then_some(upstreams)
+        let (servers, upstreams) = self.upstreams.lock().clone()?;
+        Arc::ptr_eq(&servers, &self.servers.lock()).then_some(upstreams)
     }
 
     /// Empties the caches of external names. Responses that are under way go to the old ones.
     pub(crate) fn flush(&self) {
-        let _dropped_unlocked = lock(&self.upstreams).take();
+        let _dropped_unlocked = self.upstreams.lock().take();
     }
 
     /// The zone's version, and the answers cached for it.
     pub(crate) fn known(&self) -> (u32, MutexGuard<'_, AnswerCache>) {
-        let version = self.zone.read().unwrap_or_else(PoisonError::into_inner).version();
-        (version, self.known.lock().unwrap_or_else(PoisonError::into_inner))
+        let version = self.zone.read().version();
+        (version, self.known.lock())
     }
 
     /// How full the fullest caches are: of the zone's answers, and of external names.
     pub(crate) fn pressure(&self) -> [f64; 2] {
         let (version, known) = self.known();
-        let upstreams = self.upstreams.lock().unwrap_or_else(PoisonError::into_inner);
+        let upstreams = self.upstreams.lock();
         let own = [known.pressure(version), upstreams.as_ref().map_or(0.0, |(_, upstreams)| upstreams.pressure())];
-        let children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
+        let children = self.children.lock();
         let others = children.iter().filter_map(Weak::upgrade).map(|child| child.pressure());
         others.fold(own, |[a, b], [c, d]| [a.max(c), b.max(d)])
     }
@@ -163,7 +163,7 @@ impl Resolver {
     /// The zone's answer. The error is an alias that leads out of the zone. `None` if the name is
     /// not in the zone.
     fn local(&self, name: &Name, kind: RecordType) -> Option<Result<Reply, (Record, Name)>> {
-        let zone = self.zone.read().unwrap_or_else(PoisonError::into_inner);
+        let zone = self.zone.read();
         let negative = |code| Reply {
             code,
             authoritative: true,
@@ -212,7 +212,7 @@ impl Resolver {
             return None;
         }
         // The client may mean this very name, and must not get another host instead.
-        if self.zone.read().unwrap_or_else(PoisonError::into_inner).is_of_service(query.name()) {
+        if self.zone.read().is_of_service(query.name()) {
             return None;
         }
         let own = query.name().iter().len() - first.iter().len();

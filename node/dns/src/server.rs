@@ -5,9 +5,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::process::ExitCode;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::RwLock;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::net::unix::pipe;
 use tokio::net::{UnixListener, UnixStream};
@@ -135,14 +136,13 @@ impl Server {
     }
 
     fn apply(&self, change: Change) {
-        let mut zone = self.zone.write().unwrap_or_else(PoisonError::into_inner);
+        let mut zone = self.zone.write();
         // A change affects only the names of its own objects.
         let _logged = skep_supervisor::catch(|| zone.apply(change));
     }
 
     fn hand_over(&self, stream: UnixStream) {
-        let (sockets, zone) =
-            (self.links.sockets(), self.zone.read().unwrap_or_else(PoisonError::into_inner).snapshot());
+        let (sockets, zone) = (self.links.sockets(), self.zone.read().snapshot());
         tokio::task::spawn_blocking(move || {
             if let Err(error) = stream.into_std().and_then(|stream| handover::send(&stream, &sockets, &zone)) {
                 tracing::warn!(%error, "failed to hand over to a new DNS server");

@@ -3,9 +3,9 @@
 use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{PoisonError, RwLock};
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -56,7 +56,7 @@ impl ZoneFile {
         loop {
             self.changed.notified().await;
             let snapshot = {
-                let zone = zone.read().unwrap_or_else(PoisonError::into_inner);
+                let zone = zone.read();
                 zone.is_complete().then(|| zone.snapshot())
             };
             let Some(snapshot) = snapshot else { continue };
@@ -100,7 +100,7 @@ mod tests {
         // The paused clock does not advance during a write.
         let saved_after = async |change: Option<Change>, wait: Duration| {
             if let Some(change) = change {
-                zone.write().unwrap().apply(change);
+                zone.write().apply(change);
                 file.mark_changed();
             }
             tokio::time::sleep(wait).await;

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::{EndpointConditions, EndpointSlice};
 use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
+use parking_lot::Mutex;
 use skep_fair::Turn;
 use skep_informer::{Index, Informer};
 use skep_netmodel::sleep::Sleep;
@@ -68,7 +69,7 @@ impl Endpoints {
         let shared = Arc::clone(&changed);
         informer.on_change(move |change| {
             let services = change.each().flat_map(|slice| service(slice));
-            shared.lock().unwrap_or_else(PoisonError::into_inner).extend(services);
+            shared.lock().extend(services);
         });
         Self {
             slices: informer.index("service", service),
@@ -102,7 +103,7 @@ impl Endpoints {
     /// The result is consistent only at the end of an update.
     pub(crate) fn observe_service(&mut self, event: &Event<Arc<Service>>) {
         self.observe_backup(event);
-        let mut changed = self.changed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut changed = self.changed.lock();
         let (service, new) = match event {
             Event::Init => return changed.extend(std::mem::take(&mut self.frontends).into_keys()),
             Event::Apply(service) | Event::InitApply(service) => (service, frontends(service)),
@@ -124,7 +125,7 @@ impl Endpoints {
             Event::Delete(service) => self.backups.set(&name(service), None),
             Event::InitDone => return,
         };
-        self.changed.lock().unwrap_or_else(PoisonError::into_inner).extend(changed.iter().map(ToString::to_string));
+        self.changed.lock().extend(changed.iter().map(ToString::to_string));
     }
 
     /// The change for a Service that scales to zero, with the ports that routes use.
@@ -136,7 +137,7 @@ impl Endpoints {
 
     /// The Services whose slices have changed since the last call.
     pub(crate) fn take_changed(&self) -> BTreeSet<String> {
-        let mut changed = std::mem::take(&mut *self.changed.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut changed = std::mem::take(&mut *self.changed.lock());
         let users = Vec::from_iter(changed.iter().flat_map(|backup| self.backups.users(&object_name(backup))));
         changed.extend(users.into_iter().map(ToString::to_string));
         changed

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::sync::{Mutex, MutexGuard, Once, PoisonError};
+use std::sync::Once;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_proxy::{DURATION_BOUNDS_MS, REFUSALS, RouteStats, Stats};
 use skep_telemetry::{Component, Sample, labels, write_metric};
 
@@ -24,7 +25,7 @@ struct Exported {
 pub(crate) struct Metrics(());
 
 fn exported() -> MutexGuard<'static, Option<Exported>> {
-    EXPORTED.lock().unwrap_or_else(PoisonError::into_inner)
+    EXPORTED.lock()
 }
 
 impl Metrics {

@@ -1,8 +1,9 @@
 //! The metrics of the kubelet's certificate managers (`pkg/kubelet/certificate`).
 
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 
 use jiff::Timestamp;
+use parking_lot::{Mutex, MutexGuard};
 use skep_telemetry::{Component, Sample, write_metric};
 
 use crate::request::Purpose;
@@ -31,7 +32,7 @@ pub(crate) fn count_renew_error(purpose: Purpose) {
 }
 
 fn certificate(purpose: Purpose) -> MutexGuard<'static, Certificate> {
-    CERTIFICATES[usize::from(purpose == Purpose::Serving)].lock().unwrap_or_else(PoisonError::into_inner)
+    CERTIFICATES[usize::from(purpose == Purpose::Serving)].lock()
 }
 
 fn write(text: &mut String) {

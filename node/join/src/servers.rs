@@ -6,7 +6,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -18,6 +18,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::Api;
 use kube::client::Body;
 use kube::{Client, Error as ApiError};
+use parking_lot::RwLock;
 use skep_telemetry::Component;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -104,13 +105,13 @@ impl ClusterClient {
 
     /// Replaces the client certificate.
     pub(crate) async fn replace(&self, pair: KeyPair) -> Result<(), Error> {
-        self.write().pair = pair;
+        self.0.state.write().pair = pair;
         self.reconnect(None).await
     }
 
     /// Replaces the trusted CAs.
     pub(crate) async fn trust(&self, ca_pem: &str) -> Result<(), Error> {
-        ca_pem.clone_into(&mut self.write().ca_pem);
+        ca_pem.clone_into(&mut self.0.state.write().ca_pem);
         self.reconnect(None).await
     }
 
@@ -119,7 +120,7 @@ impl ClusterClient {
     async fn reconnect(&self, moving: Option<(&str, &str)>) -> Result<(), Error> {
         let _one_at_a_time = self.0.reconnecting.lock().await;
         let (current, ca_pem, pair) = {
-            let state = self.read();
+            let state = self.0.state.read();
             (Arc::clone(&state.current), state.ca_pem.clone(), state.pair.clone())
         };
         let (server, left) = match moving {
@@ -128,7 +129,7 @@ impl ClusterClient {
             Some(_) => return Ok(()),
         };
         let connected = Connected::new(server, channel(server, &ca_pem, &pair).await?, left);
-        self.write().current = connected;
+        self.0.state.write().current = connected;
         if moving.is_some() {
             tracing::warn!(failed = current.server, server, "API server not responding; failing over");
             current.left.cancel();
@@ -178,7 +179,7 @@ impl ClusterClient {
             .find_map(|(client, streams)| Some((client, Arc::clone(streams).try_acquire_owned().ok()?)));
         let Some((client, stream)) = free else { return Ok((current.client.clone(), None)) };
         let connect = || {
-            let state = self.read();
+            let state = self.0.state.read();
             let (ca_pem, pair) = (state.ca_pem.clone(), state.pair.clone());
             async move { channel(&current.server, &ca_pem, &pair).await.map(on_channel) }
         };
@@ -190,22 +191,14 @@ impl ClusterClient {
         self.current().server.clone()
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.0.state.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.0.state.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn current(&self) -> Arc<Connected> {
-        Arc::clone(&self.read().current)
+        Arc::clone(&self.0.state.read().current)
     }
 
     /// Fails over to the next server, unless the node has already left `failed`.
     async fn leave(&self, failed: &Arc<Connected>) {
         let next = {
-            let state = self.read();
+            let state = self.0.state.read();
             let at = state.known.iter().position(|server| *server == failed.server).map_or(0, |at| at + 1);
             state.known.get(at).or(state.known.first()).cloned()
         };
@@ -253,7 +246,7 @@ impl ClusterClient {
             return;
         }
         let known = merged(&self.0.given, learned.iter().map(String::as_str));
-        let mut state = self.write();
+        let mut state = self.0.state.write();
         if state.known == known {
             return;
         }

@@ -1,7 +1,8 @@
 //! The certificate of the kubelet API, which can be replaced while the server runs.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
@@ -17,13 +18,13 @@ pub(crate) struct ServingCertificate {
 impl ServingCertificate {
     pub(crate) fn replace(&self, pair: &KeyPair) -> Result<(), Error> {
         let certified = pair.certified()?;
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Some(certified);
+        *self.current.write() = Some(certified);
         Ok(())
     }
 }
 
 impl ResolvesServerCert for ServingCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.read().clone()
     }
 }

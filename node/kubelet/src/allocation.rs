@@ -4,11 +4,12 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::config::{ContainerResources, POD_LEVEL, Requests, exclusive_cpus, pod_requests, qos_class, set_resources};
@@ -159,14 +160,10 @@ impl Allocations {
         Self { allocatable: Requests::of(allocatable), pods_max, has_static_cpus, pods: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
-        self.pods.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Allocates the desired resources if they fit. Returns the pod's current allocation.
     pub(crate) fn update(&self, pod: &Pod, wanted: &ContainerResources, wake: &Arc<Notify>) -> Allocation {
         let uid = pod.metadata.uid.clone().unwrap_or_default();
-        let mut pods = self.lock();
+        let mut pods = self.pods.lock();
         let entry = pods.entry(uid.clone()).or_insert_with(|| Entry::adopt(pod, wanted, wake));
         if entry.allocation.resources == *wanted {
             entry.wanted = None;
@@ -196,7 +193,7 @@ impl Allocations {
     /// # Errors
     /// The insufficient resource.
     pub(crate) fn admit(&self, uid: &str, is_running: bool) -> Result<(), Shortage> {
-        let mut pods = self.lock();
+        let mut pods = self.pods.lock();
         let Some(entry) = pods.get(uid).filter(|entry| !entry.is_admitted) else { return Ok(()) };
         let (requests, is_critical) = (entry.requests, entry.priority >= CRITICAL);
         let mut victims = Vec::new();
@@ -221,7 +218,7 @@ impl Allocations {
 
     /// Whether a critical pod has preempted this one.
     pub(crate) fn is_preempted(&self, uid: &str) -> bool {
-        self.lock().get(uid).is_some_and(|entry| entry.is_preempted)
+        self.pods.lock().get(uid).is_some_and(|entry| entry.is_preempted)
     }
 
     fn shortage_for_new(&self, pods: &BTreeMap<String, Entry>, uid: &str, requests: Requests) -> Option<Shortage> {
@@ -232,7 +229,7 @@ impl Allocations {
 
     /// Frees the allocation of a terminated pod.
     pub(crate) fn remove(&self, uid: &str) {
-        let mut pods = self.lock();
+        let mut pods = self.pods.lock();
         if pods.remove(uid).is_some() {
             self.resize(&mut pods);
         }

@@ -13,12 +13,13 @@ mod tests;
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -69,28 +70,28 @@ impl Cache {
         if crate::pod::terminal(pod) {
             return self.forget(&pod.uid().unwrap_or_default());
         }
-        let watches = self.store().track(pod, is_static);
+        let watches = self.store.lock().track(pod, is_static);
         self.spawn(watches);
     }
 
     /// Drops a pod, and the objects that only it refers to.
     pub(crate) fn forget(&self, uid: &str) {
-        self.store().forget(uid);
+        self.store.lock().forget(uid);
     }
 
     /// Records whether a pod has its volumes and devices. The next daemon gets only such pods.
     pub(crate) fn set_prepared(&self, uid: &str, is_prepared: bool) {
-        self.store().set_prepared(uid, is_prepared);
+        self.store.lock().set_prepared(uid, is_prepared);
     }
 
     /// Whether the pod's volumes and devices have been set up since the node booted.
     pub(crate) fn is_prepared(&self, uid: &str) -> bool {
-        self.store().is_prepared(uid)
+        self.store.lock().is_prepared(uid)
     }
 
     /// The pods, except for static ones.
     pub(crate) fn pods(&self) -> Vec<Arc<Pod>> {
-        self.store().pods()
+        self.store.lock().pods()
     }
 
     /// An object that a pod refers to, or `None` if it does not exist. A new pod's first read goes
@@ -102,10 +103,10 @@ impl Cache {
         name: &str,
     ) -> anyhow::Result<Option<K>> {
         let Some(key) = Key::new(pod, kind, name) else { return Ok(None) };
-        let found = self.store().look_up(&pod.uid().unwrap_or_default(), &key);
+        let found = self.store.lock().look_up(&pod.uid().unwrap_or_default(), &key);
         let read = async {
             let json = follow::get(&self.client, &key).await?;
-            self.store().put_unless_changed(&key, &json, found.generation);
+            self.store.lock().put_unless_changed(&key, &json, found.generation);
             anyhow::Ok(json)
         };
         let json = match found.json {
@@ -130,12 +131,12 @@ impl Cache {
     fn links(&self, key: &Key, services: &Services) -> ServiceLinks {
         let current = || services.links(&key.namespace, key.has_namespace_links());
         if !services.is_listed() {
-            let saved = self.store().read(key).and_then(|json| serde_json::from_slice(&json).ok());
+            let saved = self.store.lock().read(key).and_then(|json| serde_json::from_slice(&json).ok());
             return saved.unwrap_or_else(current);
         }
         let links = current();
         if let Ok(json) = serde_json::to_vec(&links) {
-            self.store().put(key, &json);
+            self.store.lock().put(key, &json);
         }
         links
     }
@@ -143,7 +144,7 @@ impl Cache {
     /// Records whether the API server has responded.
     pub(crate) fn set_online(&self, is_online: bool) {
         if is_online {
-            self.store().contacted_at = Timestamp::now();
+            self.store.lock().contacted_at = Timestamp::now();
         }
         self.online.send_if_modified(|held| std::mem::replace(held, is_online) || is_online);
     }
@@ -156,13 +157,13 @@ impl Cache {
     pub(crate) async fn save(&self, services: &Services) {
         let mut online = self.online.subscribe();
         loop {
-            let keys = self.store().keys(Kind::ServiceLinks);
+            let keys = self.store.lock().keys(Kind::ServiceLinks);
             for key in keys {
                 self.links(&key, services);
                 tokio::task::yield_now().await;
             }
             let is_online = *online.borrow_and_update();
-            self.store().save_summary(is_online && services.is_listed());
+            self.store.lock().save_summary(is_online && services.is_listed());
             tokio::select! {
                 _ = tokio::time::timeout(SAVE_INTERVAL, online.changed()) => {}
                 () = services.synced(), if !services.is_listed() => {}
@@ -174,9 +175,5 @@ impl Cache {
         for (key, stop) in watches {
             tokio::spawn(stop.run_until_cancelled_owned(follow::run(self.clone(), key)));
         }
-    }
-
-    fn store(&self) -> MutexGuard<'_, Store> {
-        self.store.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

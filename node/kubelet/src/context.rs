@@ -1,5 +1,6 @@
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use skep_cri::Cgroups;
 use skep_resolvconf::ResolvConf;
 use tokio::sync::watch;

@@ -5,8 +5,8 @@ mod csi_node;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use skep_csi::Driver;
 use skep_csi::v1::NodeGetInfoResponse;
 use skep_csi::v1::node_service_capability::rpc::Type as Capability;
@@ -90,13 +90,13 @@ impl Drivers {
     /// # Errors
     /// The driver is not registered. The message is upstream's.
     pub(crate) fn get(&self, name: &str) -> Result<Registered, String> {
-        let registered = self.registered.lock().unwrap_or_else(PoisonError::into_inner);
+        let registered = self.registered.lock();
         let found = registered.get(name).cloned();
         found.ok_or_else(|| format!("driver name {name} not found in the list of registered CSI drivers"))
     }
 
     fn all(&self) -> BTreeMap<String, Registered> {
-        self.registered.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.registered.lock().clone()
     }
 
     /// The number of driver registrations and deregistrations.
@@ -106,7 +106,7 @@ impl Drivers {
 
     pub(crate) fn set(&self, name: &str, driver: Option<Registered>) {
         self.changes.fetch_add(1, Ordering::Relaxed);
-        let mut registered = self.registered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut registered = self.registered.lock();
         match driver {
             Some(driver) => registered.insert(name.to_owned(), driver),
             None => registered.remove(name),

@@ -1,9 +1,9 @@
 //! The host ports of the node's pods. The scheduler avoids conflicts, but a pod can bypass it.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use k8s_openapi::api::core::v1::{ContainerPort, Pod};
+use parking_lot::Mutex;
 
 /// The host ports reserved by each pod.
 #[derive(Default)]
@@ -26,7 +26,7 @@ impl HostPorts {
     pub(crate) fn reserve(&self, pod: &Pod, runs: bool) -> bool {
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         let wanted = ports_of(pod);
-        let mut pods = self.pods.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pods = self.pods.lock();
         if wanted.is_empty() || pods.contains_key(&uid) {
             return true;
         }
@@ -40,7 +40,7 @@ impl HostPorts {
 
     /// Frees the ports of a pod.
     pub(crate) fn release(&self, uid: &str) {
-        self.pods.lock().unwrap_or_else(PoisonError::into_inner).remove(uid);
+        self.pods.lock().remove(uid);
     }
 }
 

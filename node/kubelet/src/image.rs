@@ -8,7 +8,6 @@ mod records;
 mod reference;
 
 use std::collections::BTreeSet;
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
@@ -112,8 +111,8 @@ async fn pull(
     events.normal(pod, at, "Pulling", format!("Pulling image \"{named}\""));
     let failed = |error: String| {
         let now = Timestamp::now();
-        lock(context).remove_expired(now);
-        let delay = lock(context).step(&key, now, now);
+        context.image_backoffs.lock().remove_expired(now);
+        let delay = context.image_backoffs.lock().step(&key, now, now);
         events.warning(pod, at, "Failed", format!("Failed to pull image \"{named}\": {error}"));
         events.warning(pod, at, "Failed", "Error: ErrImagePull");
         ImageError { reason: "ErrImagePull", message: error, retry_at: now.plus(delay) }
@@ -122,7 +121,7 @@ async fn pull(
     let _permits = (PULLS_OF_IMAGE.acquire(&format!("{namespace}/{reference}")).await, PULLS.acquire(namespace).await);
     let began = Instant::now();
     let image = pull_and_record(context, reference, credentials, sandbox).await.map_err(failed)?;
-    lock(context).reset(&key);
+    context.image_backoffs.lock().reset(&key);
     let [took, total] = [began, queued].map(|since| since.elapsed().as_secs_f64());
     let text = format!(
         "Successfully pulled image \"{named}\" in {took:.3}s ({total:.3}s including waiting). Image size: {} bytes.",
@@ -238,10 +237,6 @@ async fn credentials_for(context: &Context, pod: &Pod, reference: &str) -> Vec<C
         context.recorder.warning(pod, None, "FailedToRetrieveImagePullSecret", text);
     }
     credentials::matching(&known, reference)
-}
-
-fn lock(context: &Context) -> std::sync::MutexGuard<'_, crate::pod::Backoffs> {
-    context.image_backoffs.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn backoff_key(key: &PodKey, image: &str) -> String {

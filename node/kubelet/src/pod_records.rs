@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -32,7 +32,7 @@ impl<T: Clone + Serialize + DeserializeOwned> PodRecords<T> {
     }
 
     pub(crate) fn all(&self) -> MutexGuard<'_, BTreeMap<String, Vec<T>>> {
-        self.lists.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lists.lock()
     }
 
     pub(crate) fn of(&self, uid: &str) -> Vec<T> {

@@ -7,9 +7,10 @@ mod prober;
 mod run;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, Probe};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
@@ -106,7 +107,7 @@ impl Probes {
             }
             keep
         });
-        self.lock().retain(|(id, _), _| running.contains_key(id));
+        self.verdicts.lock().retain(|(id, _), _| running.contains_key(id));
     }
 
     /// Keeps the API's result for a container that predates this process, until its probes report.
@@ -123,7 +124,7 @@ impl Probes {
             .flat_map(|list| list.iter().flatten())
             .find(|status| status.container_id.as_deref() == Some(&id));
         let Some(known) = known else { return };
-        let mut verdicts = self.lock();
+        let mut verdicts = self.verdicts.lock();
         for (kind, _) in kinds {
             let held_before = match kind {
                 Kind::Startup => known.started == Some(true),
@@ -164,12 +165,8 @@ impl Probes {
         self.tasks.insert((held.id.clone(), kind), task.abort_handle());
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<(String, Kind), bool>> {
-        self.verdicts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn verdict(&self, id: &str, kind: Kind) -> Option<bool> {
-        self.lock().get(&(id.to_owned(), kind)).copied()
+        self.verdicts.lock().get(&(id.to_owned(), kind)).copied()
     }
 
     fn probed(&self, id: &str, kind: Kind) -> bool {

@@ -1,9 +1,10 @@
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, ensure};
 use k8s_openapi::api::core::v1::{Node, Pod};
+use parking_lot::Mutex;
 use skep_cri::{Cgroups, v1};
 use skep_informer::{Feed, Informer};
 use skep_resolvconf::ResolvConf;

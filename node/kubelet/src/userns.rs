@@ -2,8 +2,8 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use skep_cri::v1;
 
 use crate::pod_records::PodRecords;
@@ -26,7 +26,7 @@ impl IdRanges {
 
     /// Gives a pod its range, unless it has one.
     pub(crate) fn assign(&self, uid: &str) -> Result<(), String> {
-        let _alone = self.choosing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.choosing.lock();
         if self.firsts.has(uid) {
             return Ok(());
         }

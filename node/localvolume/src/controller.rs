@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use nix::sys::statvfs::statvfs;
 use skep_csi::v1;
@@ -28,7 +28,7 @@ impl Controller for Driver {
         let size_bytes = request.capacity_range.unwrap_or_default().required_bytes;
         let one_by_one = Arc::clone(&self.creating);
         let is_enforced = blocking(move || {
-            let _alone = one_by_one.lock().unwrap_or_else(PoisonError::into_inner);
+            let _alone = one_by_one.lock();
             create(&dir, u64::try_from(size_bytes).unwrap_or(0), is_block)
         });
         let is_enforced = is_enforced.await?;
@@ -53,7 +53,7 @@ impl Controller for Driver {
         let size_bytes = size_bytes.ok_or_else(|| Status::invalid_argument("the size must be greater than zero"))?;
         let one_by_one = Arc::clone(&self.creating);
         let expanded = blocking(move || {
-            let _alone = one_by_one.lock().unwrap_or_else(PoisonError::into_inner);
+            let _alone = one_by_one.lock();
             expand(&volume, size_bytes)
         });
         expanded.await?;

@@ -4,8 +4,9 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use skep_csi::registration::registration_server::RegistrationServer;
 use skep_csi::v1::controller_server::ControllerServer;
 use skep_csi::v1::node_server::NodeServer;

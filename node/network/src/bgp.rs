@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures::future::join_all;
 use ipnet::IpNet;
 use kube::ResourceExt as _;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use skep_bgp::{BfdSession, BfdState, BfdStatus, BfdTimers, Session, Settings, State, Status};
 use skep_observe::v1;
@@ -95,7 +96,7 @@ impl skep_observe::Bgp for Peers {
                 bfd_error: bfd.map(|status| status.error).unwrap_or_default(),
             }
         };
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().map(row).collect()
+        self.0.lock().iter().map(row).collect()
     }
 }
 
@@ -104,7 +105,7 @@ impl Peers {
         let peers = Arc::downgrade(self);
         Component::Node.registry().add_source(move |text| {
             let Some(peers) = peers.upgrade() else { return };
-            let shown = peers.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let shown = peers.0.lock();
             let mut write = |name, kind, help, of: fn(&Shown) -> Option<u64>| {
                 let sample =
                     |one: &Shown| Some(Sample::new(labels([("peer", &*one.peer.name_any())]), of(one)? as f64));
@@ -168,7 +169,7 @@ pub(crate) async fn run(
         let selected = peers.iter().filter(|peer| peer.selects(&labels));
         let planned = selected.map(|peer| (Arc::clone(peer), plan(peer.spec(), &options, &addresses))).collect();
         let statuses = sessions.apply(planned).await;
-        *shown.0.lock().unwrap_or_else(PoisonError::into_inner) = statuses;
+        *shown.0.lock() = statuses;
     }
     if options.teardown {
         sessions.apply(Vec::new()).await;

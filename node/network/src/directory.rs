@@ -2,9 +2,9 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use skep_netstream::Client;
 use skep_netstream::v1::{FindPodRequest, FindPodResponse};
 use tokio::runtime::Handle;
@@ -43,7 +43,7 @@ impl PodDirectory {
 
     /// The pod that has an address, as `namespace/name`.
     pub(crate) fn pod_at(&self, address: IpAddr) -> Option<String> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         if cache.since.elapsed() > TTL {
             *cache = Cache::new();
         }

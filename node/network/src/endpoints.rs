@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use parking_lot::Mutex;
 use skep_bpf::{Datapath, EndpointSpec};
 use skep_cni::{Attachment, Endpoints};
 use skep_netmodel::ServiceTranslation;
@@ -29,10 +30,6 @@ impl PodEndpoints {
         translation: ServiceTranslation,
     ) -> Self {
         PodEndpoints { datapath, policy_tables, translation, desired: Mutex::default() }
-    }
-
-    fn desired(&self) -> MutexGuard<'_, BTreeMap<IpAddr, EndpointSpec>> {
-        self.desired.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the kernel still has this pod's endpoint from an earlier daemon.
@@ -73,7 +70,7 @@ impl Endpoints for PodEndpoints {
             })?;
         }
         self.datapath.attach_pod_link(attachment.host_ifindex)?;
-        let mut desired = self.desired();
+        let mut desired = self.desired.lock();
         self.datapath.upsert_endpoint(&spec)?;
         desired.extend(attachment.addresses.iter().map(|address| (*address, spec.clone())));
         Ok(())
@@ -81,7 +78,7 @@ impl Endpoints for PodEndpoints {
 
     fn detached(&self, attachment: &Attachment) -> Result<()> {
         {
-            let mut desired = self.desired();
+            let mut desired = self.desired.lock();
             self.datapath.remove_endpoint(&attachment.addresses)?;
             for address in &attachment.addresses {
                 desired.remove(address);
@@ -99,7 +96,7 @@ impl Endpoints for PodEndpoints {
 
 impl Verify for PodEndpoints {
     fn verify(&self, kernel: &Inspector) -> Result<Vec<Difference>, skep_bpf::Error> {
-        let desired = self.desired();
+        let desired = self.desired.lock();
         let text = |pod: &str, ifindex: u32, mac: [u8; 6], translation: ServiceTranslation| {
             format!("{pod} on interface {ifindex} with MAC address {mac:02x?}, {translation} translation")
         };
@@ -126,7 +123,7 @@ impl Verify for PodEndpoints {
     }
 
     fn repair(&self) -> Result<(), skep_bpf::Error> {
-        let desired = self.desired();
+        let desired = self.desired.lock();
         for row in self.datapath.inspect().endpoints()? {
             if !desired.contains_key(&row.address) {
                 self.datapath.remove_endpoint(&[row.address])?;

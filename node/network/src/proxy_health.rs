@@ -3,8 +3,8 @@
 
 use std::future::ready;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -18,6 +18,7 @@ use hyper_util::service::TowerToHyperService;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use kube::runtime::watcher::Event;
+use parking_lot::Mutex;
 use skep_informer::Events;
 use skep_telemetry::{CONTENT_TYPE, Component};
 use tokio::net::TcpListener;
@@ -63,7 +64,7 @@ impl ProxyHealth {
     pub(crate) fn synced(&self) {
         self.written.send_if_modified(|written| !std::mem::replace(written, true));
         self.failed.store(false, Ordering::Relaxed);
-        *self.updated.lock().unwrap_or_else(PoisonError::into_inner) = Some(Timestamp::now());
+        *self.updated.lock() = Some(Timestamp::now());
     }
 
     /// Waits until the tables have been written once.
@@ -250,7 +251,7 @@ fn answer(state: &ProxyHealth, wanted: bool) -> Response {
     let (failed, eligible) = (state.failed.load(Ordering::Relaxed), !state.leaving.load(Ordering::Relaxed));
     let status = if wanted && !failed { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let headers = [(header::CONTENT_TYPE, "application/json"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
-    let updated = *state.updated.lock().unwrap_or_else(PoisonError::into_inner);
+    let updated = *state.updated.lock();
     let text = |time: Option<Timestamp>| time.map(|time| time.to_string()).unwrap_or_default();
     let (updated, now) = (text(updated), text(Some(Timestamp::now())));
     let body = format!("{{\"lastUpdated\": \"{updated}\",\"currentTime\": \"{now}\", \"nodeEligible\": {eligible}}}");

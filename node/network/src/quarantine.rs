@@ -6,11 +6,12 @@
 use std::collections::HashMap;
 use std::future::ready;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::StreamExt as _;
 use kube::runtime::watcher::Event;
 use kube::{Resource, ResourceExt as _};
+use parking_lot::Mutex;
 use skep_informer::Events;
 use skep_netmodel::ObjectName;
 
@@ -57,7 +58,7 @@ impl Quarantine {
         event: Event<Arc<K>>,
         harmless: fn(&K) -> Option<K>,
     ) -> Option<Event<Arc<K>>> {
-        let mut versions = self.versions();
+        let mut versions = self.versions.lock();
         let has = |object: &K| versions.get(&object.meta().uid) == Some(&object.meta().resource_version);
         match event {
             Event::InitApply(object) if has(&object) => harmless(&object).map(Arc::new).map(Event::InitApply),
@@ -68,10 +69,6 @@ impl Quarantine {
             }
             event => Some(event),
         }
-    }
-
-    fn versions(&self) -> MutexGuard<'_, HashMap<Option<String>, Option<String>>> {
-        self.versions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -89,7 +86,7 @@ impl<K: Resource<DynamicType = ()>> Drop for Suspect<'_, K> {
             return;
         }
         let own = &*self.object;
-        self.quarantine.versions().insert(own.uid(), own.resource_version());
+        self.quarantine.versions.lock().insert(own.uid(), own.resource_version());
         let (kind, object) =
             (K::kind(&()).into_owned(), ObjectName::new(own.namespace().unwrap_or_default(), own.name_any()));
         tracing::error!(kind, %object, "panicked on this object; ignoring it until it changes");
@@ -124,11 +121,11 @@ mod tests {
                 model.extend(suspect.metadata.resource_version.clone());
                 assert_ne!(model.last().unwrap(), "2", "planted");
             }
-            *built.lock().unwrap() = model;
+            *built.lock() = model;
             stop.cancel();
         })
         .await;
-        assert_eq!(built.into_inner().unwrap(), ["1", "3", "4"]);
+        assert_eq!(built.into_inner(), ["1", "3", "4"]);
         assert_eq!(notices.take().map(|notice| notice.object.name).as_deref(), Some("bad"));
         assert_eq!(notices.take(), None);
     }

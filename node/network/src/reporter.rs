@@ -3,7 +3,7 @@
 //! All nodes see the same Services, so only a few of them report those.
 
 use std::collections::{BTreeSet, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
@@ -13,6 +13,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt as _;
 use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::runtime::watcher::Event;
+use parking_lot::Mutex;
 use skep_fair::FairQueue;
 use skep_informer::{EventType, Events, Recorder};
 use skep_netmodel::{Cause, ClusterNetworkPolicy, ObjectName, Problem};
@@ -90,7 +91,7 @@ impl Reporter {
 
     pub(crate) fn send(&self, notice: Notice) {
         let Some(queue) = self.0.upgrade() else { return };
-        let (mut notices, namespace) = (queue.notices(), notice.object.namespace.clone());
+        let (mut notices, namespace) = (queue.notices.lock(), notice.object.namespace.clone());
         if notices.len() < NOTICES && notices.len_of(&namespace) < NAMESPACE_NOTICES {
             notices.push(&namespace, notice);
             queue.added.notify_one();
@@ -99,12 +100,8 @@ impl Reporter {
 }
 
 impl Queue {
-    fn notices(&self) -> MutexGuard<'_, FairQueue<Notice>> {
-        self.notices.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn pop(&self) -> Option<Notice> {
-        let mut notices = self.notices();
+        let mut notices = self.notices.lock();
         let (turn, notice) = notices.pop()?;
         notices.finish(turn, Duration::ZERO);
         Some(notice)

@@ -6,12 +6,13 @@ mod queue;
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use skep_bpf::{Datapath, Sender, WaitEvent, WaitingPacket};
 use skep_netmodel::ObjectName;
 use skep_netstream::v1::{Kind, WakeRequest};

@@ -3,9 +3,10 @@
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use skep_bpf::{
     Datapath, FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FLOW_WAITING, FlowEvent,
     FlowEvents, FlowWatch, Inspector, Metric, WATCHED_SERVICES_MAX, WATCHES_MAX, event_time, reason_name,
@@ -127,7 +128,7 @@ impl FlowWatchers {
         if watcher.wanted.since_s != 0 {
             return send_history(watcher, &kernel, sources).map(|()| receiver);
         }
-        let mut slots = self.slots();
+        let mut slots = self.0.lock();
         let is_free = |slot: &&mut Option<Watcher>| slot.as_ref().is_none_or(|one| one.sender.is_closed());
         let slot = slots.watchers.iter_mut().find(is_free);
         let full = || Status::resource_exhausted(format!("too many flow watchers: the limit is {WATCHES_MAX}"));
@@ -141,10 +142,6 @@ impl FlowWatchers {
         }
         slots.write(&datapath)?;
         Ok(receiver)
-    }
-
-    fn slots(&self) -> MutexGuard<'_, Slots> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -292,7 +289,7 @@ impl Reader {
                 is_fresh = true;
             }
             self.forward(&kernel);
-            let mut slots = self.watchers.slots();
+            let mut slots = self.watchers.0.lock();
             let mut changed = false;
             for slot in &mut slots.watchers {
                 if slot.as_ref().is_some_and(|one| one.sender.is_closed()) {
@@ -310,7 +307,7 @@ impl Reader {
             std::thread::sleep(INTERVAL);
         }
         // The node is stopping.
-        *self.watchers.slots() = Slots::default();
+        *self.watchers.0.lock() = Slots::default();
     }
 
     /// Resolves everything again, because pods and services may have changed.
@@ -318,11 +315,11 @@ impl Reader {
         (self.decoder.names.services, self.decoder.names.pods) = Default::default();
         self.decoder.names.cluster_ips.expire(Instant::now());
         self.refreshed = Instant::now();
-        let by_pod = self.watchers.slots().watchers.iter().flatten().any(|one| !one.wanted.pod.is_empty());
+        let by_pod = self.watchers.0.lock().watchers.iter().flatten().any(|one| !one.wanted.pod.is_empty());
         if by_pod {
             self.decoder.names.netns = find_namespaces(&self.decoder.sources, &self.decoder.runtime);
         }
-        let mut slots = self.watchers.slots();
+        let mut slots = self.watchers.0.lock();
         let mut changed = false;
         for watcher in slots.watchers.iter_mut().flatten() {
             watcher.backends.expire(Instant::now());
@@ -350,7 +347,7 @@ impl Reader {
         }
         let lost = lost_events(kernel);
         let newly = lost.saturating_sub(std::mem::replace(&mut self.lost, lost)) + self.events.take_lost();
-        let mut slots = self.watchers.slots();
+        let mut slots = self.watchers.0.lock();
         for (watcher, mut batch) in slots.watchers.iter_mut().zip(batches) {
             let Some(watcher) = watcher else { continue };
             watcher.lost += newly;

@@ -1,8 +1,9 @@
 //! Exact quantiles of recent durations, because a histogram's buckets are too coarse here.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::v1;
 
@@ -23,7 +24,7 @@ struct State {
 impl Timing {
     /// Adds a duration.
     pub fn observe(&self, duration: Duration) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.count += 1;
         if state.recent.len() == KEPT {
             state.recent.pop_front();
@@ -34,7 +35,7 @@ impl Timing {
     /// The summary for `skep net status`.
     #[must_use]
     pub fn summary(&self) -> v1::Timing {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock();
         let mut sorted: Vec<Duration> = state.recent.iter().copied().collect();
         sorted.sort_unstable();
         // The nearest rank.

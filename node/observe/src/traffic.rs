@@ -6,9 +6,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_abi::{Ip, TrafficKey};
 use skep_bpf::{Error, Inspector, MeteredConnection, TrafficMeter};
 use skep_netmodel::workload;
@@ -86,7 +86,7 @@ impl Traffic {
 
     /// The zones of nodes by their names, for the caller to keep current.
     pub fn zones(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
-        lock(&self.zones)
+        self.zones.lock()
     }
 
     /// Learns the names of the node's pods, which may be gone by the next reading.
@@ -94,7 +94,7 @@ impl Traffic {
     /// # Errors
     /// A map cannot be read.
     pub fn note_pods(&self, kernel: &Inspector) -> Result<(), Error> {
-        lock(&self.reader).note_pods(kernel, Instant::now())
+        self.reader.lock().note_pods(kernel, Instant::now())
     }
 
     /// Brings the totals up to date, unless they are recent. Returns how long reading has taken.
@@ -102,7 +102,7 @@ impl Traffic {
     /// # Errors
     /// A map or the sockets cannot be read.
     pub fn update(&self, kernel: &Inspector) -> Result<Duration, Error> {
-        let (mut reader, now) = (lock(&self.reader), Instant::now());
+        let (mut reader, now) = (self.reader.lock(), Instant::now());
         if let Some((_, took)) = reader.last.filter(|(end, took)| end.elapsed() < took.saturating_mul(REUSE)) {
             return Ok(took);
         }
@@ -125,7 +125,7 @@ impl Traffic {
             named.push((Labels { ends: pods.ends.each_ref().map(|pod| workload(pod)), ..pods.clone() }, usage));
             reader.labels.insert(key, pods);
         }
-        lock(&self.ledger).record(&named, now);
+        self.ledger.lock().record(&named, now);
         reader.last = Some((Instant::now(), took));
         Ok(took)
     }
@@ -144,10 +144,10 @@ impl Traffic {
         let limit = limit.map_err(|_| Status::invalid_argument("limit: expected a number"))?.min(TRAFFIC_LISTED_MAX);
         let namespace = query.get("namespace").map(String::as_str);
         self.update(kernel).map_err(|error| failed(&error))?;
-        let reader = lock(&self.reader);
+        let reader = self.reader.lock();
         let read_ms = reader.last.map_or(0, |(end, _)| end.duration_since(self.started).as_millis() as u64);
         let rows: Box<dyn Iterator<Item = TrafficRow>> = match by {
-            Some(by) => Box::new(lock(&self.ledger).rows(by, namespace).into_iter()),
+            Some(by) => Box::new(self.ledger.lock().rows(by, namespace).into_iter()),
             None => Box::new(reader.open.iter().filter_map(|connection| reader.row(connection, namespace))),
         };
         let is_wanted = |row: &TrafficRow| {
@@ -165,7 +165,7 @@ impl Traffic {
             (Grouping::Workload, "skep_workload_bytes_total", "skep_workload_rtt_seconds"),
             (Grouping::Zone, "skep_zone_bytes_total", "skep_zone_rtt_seconds"),
         ] {
-            let rows = lock(&self.ledger).rows(by, None);
+            let rows = self.ledger.lock().rows(by, None);
             let counters = rows.iter().flat_map(|row| {
                 [sample(row, "sent", row.sent_bytes as f64), sample(row, "received", row.received_bytes as f64)]
             });
@@ -244,8 +244,4 @@ fn sample(row: &TrafficRow, direction: &str, value: f64) -> Sample {
     let names = ["service", "workload", "client_zone", "server_zone", "direction"];
     let values: [&str; 5] = [&row.service, &row.workload, &row.client, &row.server, direction];
     Sample::new(labels(names.into_iter().zip(values).filter(|(_, value)| !value.is_empty())), value)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,20 +2,20 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::{Mutex, OnceLock};
+use std::sync::OnceLock;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use http::header::{HOST, USER_AGENT};
 use http::request::Parts;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde::Serialize;
 use skep_fair::FairQueue;
 use skep_telemetry::{LogFile, LogFileOptions};
 
 use crate::confine::LOG_DIR;
 use crate::connection::Connection;
-use crate::state::lock;
 
 /// Lines of one namespace that wait for the disk in an ingress proxy's access log, or 128 while all
 /// namespaces together have twice as many. Further ones are dropped and counted.
@@ -106,7 +106,7 @@ impl AccessLog {
 
 /// Returns the length of the queue, or `None` if the namespace has no room.
 fn push<T>(queue: &Mutex<FairQueue<T>>, namespace: &str, line: T) -> Option<usize> {
-    let mut queue = lock(queue);
+    let mut queue = queue.lock();
     let own_max = if queue.len() < 2 * NAMESPACE_LINES_MAX { NAMESPACE_LINES_MAX } else { RESERVED_LINES };
     if queue.len() >= own_max && queue.len_of(namespace) >= own_max {
         return None;
@@ -121,7 +121,7 @@ fn write_all(queue: &Mutex<FairQueue<Box<Record>>>) {
     let mut has_failed = false;
     loop {
         // The whole queue, so that requests wait only for a swap.
-        let mut batch = std::mem::take(&mut *lock(queue));
+        let mut batch = std::mem::take(&mut *queue.lock());
         if batch.is_empty() {
             std::thread::park();
             continue;

@@ -1,20 +1,20 @@
 //! HTTP basic authentication (RFC 7617).
 
 use std::collections::HashSet;
-use std::sync::{LazyLock, Mutex};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use skep_fair::{FairPool, PoolLimits};
 use skep_ingress_annotations::{BasicAuth, Hash};
 
 use crate::access::retry_later;
 use crate::forward::Local;
-use crate::state::lock;
 
 /// How long a request waits for an ingress proxy to hash its password. It hashes two at a time,
 /// and one for each namespace. Then the response is 503.
@@ -51,7 +51,7 @@ pub(crate) async fn check(
     let credentials = credentials(headers).ok_or_else(refusal)?;
     let (user, password) = credentials.split_once(':').ok_or_else(refusal)?;
     let (hash, key) = (auth.users.get(user).ok_or_else(refusal)?, digest(&SHA256, credentials.as_bytes()));
-    let is_known = || lock(&passwords.verified).contains(key.as_ref());
+    let is_known = || passwords.verified.lock().contains(key.as_ref());
     if is_known() {
         return Ok(());
     }
@@ -62,7 +62,7 @@ pub(crate) async fn check(
         }
         let (permit, hash, password) = (HASHING.acquire(namespace).await.ok()?, hash.clone(), password.to_owned());
         let is_right = permit.run(move || verify(&hash, &password)).await?;
-        let mut verified = lock(&passwords.verified);
+        let mut verified = passwords.verified.lock();
         if is_right && verified.len() < VERIFIED_MAX {
             verified.insert(key.as_ref().to_vec());
         }

@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::ops::Deref;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use skep_httproute::Target;
 
 use crate::protocol::Ports;
@@ -42,7 +43,7 @@ impl Endpoints {
             Arc::new(Group { all, turn: AtomicUsize::new(0), wait_s })
         };
         let ports: Vec<_> = ports.into_iter().map(|(name, addresses)| (name, group(addresses))).collect();
-        let mut services = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut services = self.0.write();
         if ports.is_empty() {
             services.remove(&service)
         } else {
@@ -51,7 +52,7 @@ impl Endpoints {
     }
 
     pub(crate) fn get(&self, target: &Target) -> Arc<Group> {
-        let services = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let services = self.0.read();
         let port = services.get(&target.service).and_then(|ports| ports.iter().find(|(name, _)| *name == target.port));
         port.map(|(_, group)| Arc::clone(group)).unwrap_or_default()
     }

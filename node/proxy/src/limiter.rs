@@ -2,14 +2,13 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use skep_clock::InstantExt as _;
 use skep_https::Source;
 use skep_ingress_annotations::Limits;
-
-use crate::state::lock;
 
 /// The clients that an ingress proxy tracks for the limits of one route. Further ones share the
 /// limits of one client.
@@ -46,7 +45,7 @@ impl Limiter {
         if per_second | per_minute | concurrent == 0 || exempt.iter().any(|range| range.contains(&client)) {
             return Ok(None);
         }
-        let (now, mut clients) = (now(), lock(&self.0));
+        let (now, mut clients) = (now(), self.0.lock());
         let key =
             Some(client.into()).filter(|source| clients.len() < CLIENTS_MAX || clients.contains_key(&Some(*source)));
         let client = clients.entry(key).or_insert(Client { paid: [now; 2], in_progress: 0 });
@@ -68,7 +67,7 @@ impl Limiter {
 
     /// Forgets the clients that are like new ones.
     pub(crate) fn sweep(&self) {
-        let mut clients = lock(&self.0);
+        let mut clients = self.0.lock();
         if clients.capacity() > 0 {
             let now = Instant::now();
             clients.retain(|_, client| client.in_progress > 0 || client.paid.iter().any(|paid| *paid > now));
@@ -80,7 +79,7 @@ impl Limiter {
 
 impl Drop for InProgress {
     fn drop(&mut self) {
-        if let Some(client) = lock(&self.0).get_mut(&self.1) {
+        if let Some(client) = self.0.lock().get_mut(&self.1) {
             client.in_progress -= 1;
         }
     }

@@ -5,17 +5,16 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::sync::{Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use ipnet::IpNet;
+use parking_lot::{Mutex, RwLock};
 use skep_fair::{FairPool, PoolLimits};
 
 use crate::endpoints::Candidates;
 use crate::protocol::ClusterAddress;
-use crate::state::lock;
 
 /// DNS lookups in progress in an ingress proxy, and an eighth of that for one namespace. Up to 256
 /// more of a namespace wait; the requests for further ones get 500.
@@ -44,7 +43,7 @@ impl Names {
     }
 
     pub(crate) fn set(&self, address: ClusterAddress, is_used: bool) {
-        let mut cluster = self.cluster.write().unwrap_or_else(PoisonError::into_inner);
+        let mut cluster = self.cluster.write();
         if is_used {
             cluster.insert(address)
         } else {
@@ -59,7 +58,7 @@ impl Names {
             let task = tokio::spawn(look_up(self.lookups.clone(), key.clone()));
             (Instant::now(), task.map(Result::unwrap_or_default).boxed().shared())
         };
-        let found = lock(&self.known).entry(key).or_insert_with_key(start).1.clone();
+        let found = self.known.lock().entry(key).or_insert_with_key(start).1.clone();
         let found = found.await;
         let all = found.iter().map(|(ip, is_own)| (SocketAddr::new(*ip, port), *is_own));
         let allowed: Candidates = all.filter_map(|(to, is_own)| self.allows(to, is_own).then_some(to)).collect();
@@ -71,14 +70,14 @@ impl Names {
     }
 
     pub(crate) fn sweep(&self) {
-        lock(&self.known).retain(|_, (since, found)| {
+        self.known.lock().retain(|_, (since, found)| {
             let found = found.clone().now_or_never();
             found.is_none_or(|found| since.elapsed() < if found.is_empty() { FAILED_NAME_TTL } else { NAME_TTL })
         });
     }
 
     fn allows(&self, to: SocketAddr, is_own: bool) -> bool {
-        let cluster = self.cluster.read().unwrap_or_else(PoisonError::into_inner);
+        let cluster = self.cluster.read();
         let is_in = |kind: fn(IpNet) -> ClusterAddress| {
             std::iter::successors(Some(IpNet::from(to.ip())), IpNet::supernet).any(|it| cluster.contains(&kind(it)))
         };

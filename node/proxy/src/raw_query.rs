@@ -7,15 +7,15 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
 use http::Request;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::state::lock;
 use crate::upstream::Head;
 
 const UNUSUAL: [char; 3] = ['"', '<', '>'];
@@ -57,7 +57,7 @@ impl Masker {
             && let Some((start, query)) = unusual_query(bytes)
         {
             bytes[start..][..query.0.len()].copy_from_slice(query.0.replace(UNUSUAL, MASK).as_bytes());
-            *lock(&self.masked) = Some(query);
+            *self.masked.lock() = Some(query);
         }
     }
 
@@ -65,7 +65,7 @@ impl Masker {
     pub(crate) fn unmask<B>(&self, request: &mut Request<B>) {
         self.parsed.fetch_add(1, Ordering::Relaxed);
         let is_own = |query: &RawQuery| request.uri().query() == Some(&query.0.replace(UNUSUAL, MASK));
-        if let Some(query) = lock(&self.masked).take().filter(is_own)
+        if let Some(query) = self.masked.lock().take().filter(is_own)
             && let Ok(uri) = format!("{}?{}", request.uri().path(), query.escaped()).parse()
         {
             *request.uri_mut() = uri;

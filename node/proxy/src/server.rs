@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::io::{self, BufRead as _, Write as _};
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use skep_httproute::{Compiled, Part, Report, Trace, TraceRequest};
 use skep_telemetry::Registry;
@@ -16,7 +17,7 @@ use crate::handover::{self, Listening, Predecessors};
 use crate::process::{LOG_FILTER, NAME};
 use crate::protocol::{Input, Message, Options, REFUSALS, SetAside, Stats, Synced};
 use crate::sockets::Sockets;
-use crate::state::{Count, Proxy, Route, State, lock};
+use crate::state::{Count, Proxy, Route, State};
 use crate::{confine, tls, trace};
 
 /// How long a replaced ingress proxy serves its remaining connections, such as WebSockets. Then it
@@ -84,7 +85,7 @@ fn run() -> io::Result<()> {
     successors.set_nonblocking(true)?;
     let served = runtime.block_on(async {
         done.run_until_cancelled(answer_successors(UnixListener::from_std(successors)?, &sockets, &done)).await;
-        lock(&sockets).close();
+        sockets.lock().close();
         proxy.open.close();
         let _unfinished = tokio::time::timeout(DRAIN_TIMEOUT, proxy.open.wait()).await;
         Ok(())
@@ -104,7 +105,7 @@ async fn answer_successors(listener: UnixListener, sockets: &Arc<Mutex<Sockets>>
         let (sockets, done) = (Arc::clone(sockets), done.clone());
         // Not in the pool for blocking tasks, which name lookups may fill.
         let _refused =
-            std::thread::Builder::new().spawn(move || match handover::answer(&stream, || lock(&sockets).duplicate()) {
+            std::thread::Builder::new().spawn(move || match handover::answer(&stream, || sockets.lock().duplicate()) {
                 Ok(true) => done.cancel(),
                 Ok(false) => {}
                 Err(error) => tracing::warn!(%error, "failed to hand over to a new ingress proxy"),
@@ -143,7 +144,7 @@ impl Server {
     }
 
     fn insert(&mut self, name: String, part: Part) -> Option<SetAside> {
-        let held = lock(&self.proxy.routes).get(&name).cloned();
+        let held = self.proxy.routes.lock().get(&name).cloned();
         let route = held.unwrap_or_else(|| {
             let slot = self.namespaces.entry(part.namespace().to_owned()).or_default();
             let namespace = slot.upgrade().unwrap_or_default();
@@ -159,26 +160,26 @@ impl Server {
             tracing::warn!(secret = name, problem, count = compiled.problems.len(), "ignoring a part of the routes");
         }
         self.proxy.tables.change(|table| table.insert(&name, Arc::clone(&compiled)));
-        lock(&self.proxy.routes).insert(name, route);
+        self.proxy.routes.lock().insert(name, route);
         compiled.is_over_budget.then_some(SetAside::OverBudget)
     }
 
     fn remove(&mut self, name: &str) {
         self.proxy.tables.change(|table| drop(table.remove(name)));
-        lock(&self.proxy.routes).remove(name);
+        self.proxy.routes.lock().remove(name);
     }
 
     fn sync(&mut self, former: &Report) -> Synced {
         let predecessors = self.predecessors.take().unwrap_or_default();
         let inherited = std::mem::take(&mut self.inherited);
-        let mut sockets = lock(&self.sockets);
+        let mut sockets = self.sockets.lock();
         let is_complete = sockets.ensure(inherited, former);
         predecessors.drain();
         Synced { report: sockets.report(), is_complete }
     }
 
     fn trace(&self, request: &TraceRequest) -> Option<Trace> {
-        let report = lock(&self.sockets).report();
+        let report = self.sockets.lock().report();
         let (name, _) = report.iter().find(|(_, addresses)| addresses.iter().any(|it| it.port() == request.port))?;
         let socket = self.proxy.tables.read().sockets().into_iter().find(|socket| socket.to_string() == *name)?;
         skep_supervisor::catch(|| trace::trace(self.proxy, &socket, request)).ok()
@@ -195,7 +196,7 @@ impl Server {
             text.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok()).unwrap_or(0)
         });
         let connections = self.proxy.workers.iter().map(|worker| worker.connections.get()).sum::<usize>();
-        let all = lock(&self.proxy.routes);
+        let all = self.proxy.routes.lock();
         let all = all.iter().map(|(name, route)| (name.as_str(), route)).chain([("", &self.proxy.unmatched)]);
         let routes = all.filter_map(|(name, route)| Some((name.to_owned(), route.counters.changed()?))).collect();
         Stats { routes, refusals, connections: connections as u64 }

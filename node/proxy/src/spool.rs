@@ -7,17 +7,17 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use skep_fair::{FairPool, PoolLimits};
 use skep_https::{Source, within_file_limit};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::confine::BODY_DIR;
-use crate::state::lock;
 
 /// The part of a buffered request body that an ingress proxy keeps in memory. A longer body goes to
 /// a file.
@@ -155,7 +155,7 @@ impl Spool {
             let permit = spools.threads.acquire(&namespace).await.map_err(io::Error::other)?;
             let run = move || {
                 let _permit = permit;
-                work(&mut lock(&stored))
+                work(&mut stored.lock())
             };
             tokio::task::spawn_blocking(run).await.map_err(io::Error::other)?
         });
@@ -179,7 +179,7 @@ impl Stored {
         let [used, free] = [disk.f_blocks.saturating_sub(disk.f_bfree), disk.f_bavail].map(|it| it * disk.f_frsize);
         let more = [bytes.len() as u64, u64::from(self.held[1] == 0)];
         {
-            let mut usage = lock(&self.spools.usage);
+            let mut usage = self.spools.usage.lock();
             let max = [room(used + free, free + usage.total[0]), self.spools.files_max];
             if !usage.take(&self.accounts, more, max, is_optional) {
                 return Err(if offset + more[0] > max[0] / CLIENT_DIVISOR { Full::Size } else { Full::Budget });
@@ -194,7 +194,7 @@ impl Stored {
 impl Drop for Stored {
     fn drop(&mut self) {
         self.file = None;
-        lock(&self.spools.usage).release(&self.accounts, self.held);
+        self.spools.usage.lock().release(&self.accounts, self.held);
     }
 }
 

@@ -1,9 +1,10 @@
 //! The state of the whole proxy, and of each part.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use skep_fair::FairPool;
 use skep_httproute::Part;
 use skep_https::{Account, Connections, Permit, Quota, Refusal, within_file_limit};
@@ -97,10 +98,6 @@ pub(crate) enum Crowded {
     Route,
 }
 
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Proxy {
     pub(crate) fn new() -> std::io::Result<Self> {
         let (connections_max, requests_max) =
@@ -139,7 +136,7 @@ impl Proxy {
     pub(crate) fn sweep(&self) {
         self.workers.iter().for_each(|worker| worker.pool.sweep());
         self.names.sweep();
-        lock(&self.routes).values().for_each(|route| route.limiter.sweep());
+        self.routes.lock().values().for_each(|route| route.limiter.sweep());
     }
 }
 

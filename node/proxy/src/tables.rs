@@ -1,10 +1,11 @@
 //! The routing table, and the sharing of its lookups among namespaces.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, TryLockError};
 
 use http::StatusCode;
 use http::request::Parts;
+use parking_lot::{RwLock, RwLockReadGuard};
 use skep_fair::{FairPool, PoolLimits};
 use skep_httproute::{MATCH_STEPS_MAX, Matched, Open, Table, Unrouted};
 
@@ -40,10 +41,9 @@ impl Tables {
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Table<State>> {
         loop {
             match self.copies[self.active.load(Ordering::Acquire)].try_read() {
-                Ok(table) => return table,
-                Err(TryLockError::Poisoned(table)) => return table.into_inner(),
+                Some(table) => return table,
                 // The other copy has just become the active one.
-                Err(TryLockError::WouldBlock) => std::hint::spin_loop(),
+                None => std::hint::spin_loop(),
             }
         }
     }
@@ -51,7 +51,7 @@ impl Tables {
     /// Applies a change to both copies. Only one thread may call it.
     pub(crate) fn change(&self, change: impl Fn(&mut Table<State>)) {
         let apply = |index: usize| {
-            let mut table = self.copies[index].write().unwrap_or_else(PoisonError::into_inner);
+            let mut table = self.copies[index].write();
             skep_supervisor::fail_stop("ingress routes", || change(&mut table));
         };
         let former = self.active.load(Ordering::Acquire);

@@ -11,7 +11,7 @@ use skep_httproute::{
 use skep_ingress_annotations::Variables;
 
 use crate::forward::Local;
-use crate::state::{Proxy, State, lock};
+use crate::state::{Proxy, State};
 use crate::{access, headers};
 
 /// The endpoints of each backend that an answer lists.
@@ -117,7 +117,7 @@ impl Tracer<'_> {
     }
 
     fn set_match(&mut self, matched: &Matched<State>, decision: String) {
-        let routes = lock(&self.proxy.routes);
+        let routes = self.proxy.routes.lock();
         let found = routes.iter().find(|(_, route)| Arc::ptr_eq(route, &matched.compiled().state.route));
         self.trace.object = found.map(|(name, _)| name.clone()).unwrap_or_default();
         self.note(decision);

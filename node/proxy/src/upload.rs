@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 
 use crate::access::retry_later;
 use crate::forward::Local;
 use crate::spool::{Full, Spool, Spools};
-use crate::state::lock;
 
 /// The start of a streamed request body that an ingress proxy keeps, in up to 16 pieces. A request
 /// is not retried once more of it has been sent.
@@ -144,9 +144,9 @@ impl Upload {
             return Ok(());
         }
         let mut spool = Box::new(spools.start(namespace, client.into(), len.is_some()));
-        lock(source).kept = None;
+        source.lock().kept = None;
         while !self.is_complete() {
-            let data = std::future::poll_fn(|cx| lock(source).poll_client(cx)).await?;
+            let data = std::future::poll_fn(|cx| source.lock().poll_client(cx)).await?;
             match spool.push(data.unwrap_or_default()).await {
                 Ok(()) => {}
                 Err(full) if len.is_none() => return Err(refuse(&full, namespace)),
@@ -156,7 +156,7 @@ impl Upload {
                 }
             }
         }
-        let source = &mut *lock(source);
+        let source = &mut *source.lock();
         headers.insert(CONTENT_LENGTH, (*source.len.get_or_insert(spool.len())).into());
         (source.spooled, source.is_replaying) = (spool.len(), spool.len() > 0);
         (source.spool, source.kept, source.frames) = (Some(spool), Some(Vec::new()), 0);
@@ -180,14 +180,14 @@ impl Upload {
     pub(crate) fn mirror(&self) -> Self {
         let Self::Client(reader) = self else { return Self::Empty };
         let (sender, receiver) = mpsc::channel(MIRROR_FRAMES_MAX);
-        lock(&reader.source).mirrors.push(sender);
+        reader.source.lock().mirrors.push(sender);
         Self::Mirror(Arc::new(Mutex::new((receiver, false))))
     }
 
     /// Ends the current attempt. Returns whether the next handle can read the whole body.
     pub(crate) fn rewind(&mut self) -> bool {
         let Self::Client(reader) = self else { return matches!(self, Self::Empty) };
-        let mut source = lock(&reader.source);
+        let mut source = reader.source.lock();
         source.attempt += 1;
         source.is_replaying = source.spooled > 0;
         reader.attempt = source.attempt;
@@ -204,7 +204,7 @@ impl Upload {
 
     pub(crate) fn is_complete(&self) -> bool {
         match self {
-            Self::Mirror(shared) => lock(shared).1,
+            Self::Mirror(shared) => shared.lock().1,
             _ => self.with(|source| source.is_complete && !source.is_replaying).unwrap_or(true),
         }
     }
@@ -221,7 +221,7 @@ impl Upload {
 
     fn with<T>(&self, read: impl FnOnce(&mut Source) -> T) -> Option<T> {
         let Self::Client(reader) = self else { return None };
-        Some(read(&mut lock(&reader.source)))
+        Some(read(&mut reader.source.lock()))
     }
 }
 
@@ -233,8 +233,8 @@ fn refuse(full: &Full, namespace: &str) -> Local {
         Full::Disk(_) => "disk",
     };
     skep_https::count_refusal("ingress bodies", reason);
-    if lock(&WARNED).is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
-        *lock(&WARNED) = Some(Instant::now());
+    if WARNED.lock().is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
+        *WARNED.lock() = Some(Instant::now());
         tracing::warn!(namespace, cause = ?full, "no room to buffer a request body; refusing it");
     }
     let text = Some(format!("{full}; send Content-Length, or turn off proxy-request-buffering\n"));
@@ -290,7 +290,7 @@ impl Source {
 
 impl Reader {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Piece, Incomplete>> {
-        let mut source = lock(&self.source);
+        let mut source = self.source.lock();
         if source.attempt != self.attempt || source.failure.is_some() {
             return Poll::Ready(Err(Incomplete));
         }
@@ -324,7 +324,7 @@ impl Body for Upload {
         let data = match self.get_mut() {
             Self::Empty => None,
             Self::Client(reader) => ready!(reader.poll(cx))?,
-            Self::Mirror(shared) => match &mut *lock(shared) {
+            Self::Mirror(shared) => match &mut *shared.lock() {
                 (_, true) => None,
                 (receiver, has_ended) => {
                     let (data, is_last) = ready!(receiver.poll_recv(cx)).ok_or(Incomplete)?;
@@ -343,14 +343,14 @@ impl Body for Upload {
                 self.with(|source| source.is_complete && !source.is_replaying && source.frames == reader.frames)
                     == Some(true)
             }
-            Self::Mirror(shared) => lock(shared).1,
+            Self::Mirror(shared) => shared.lock().1,
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         let left = match self {
             Self::Empty => Some(0),
-            Self::Client(reader) => lock(&reader.source).len.map(|len| len.saturating_sub(reader.bytes)),
+            Self::Client(reader) => reader.source.lock().len.map(|len| len.saturating_sub(reader.bytes)),
             Self::Mirror(_) => None,
         };
         left.map_or_else(SizeHint::default, SizeHint::with_exact)

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::error::Error as _;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::header::{CONTENT_LENGTH, HOST, HeaderValue, TRANSFER_ENCODING};
@@ -17,6 +17,7 @@ use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::sign::SingleCertAndKey;
 use rustls_pki_types::ServerName;
@@ -31,7 +32,7 @@ use crate::connection::{HEADERS_MAX, STREAM_WINDOW_BYTES};
 use crate::endpoints::Candidates;
 use crate::joined::Joined;
 use crate::raw_query::{RawQuery, Unescaped};
-use crate::state::{State, lock};
+use crate::state::State;
 use crate::upload::{AbortOnDrop, Upload};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -164,7 +165,7 @@ impl Pool {
 
     /// Closes the connections that have been idle for too long.
     pub(crate) fn sweep(&self) {
-        let (idle, total) = &mut *lock(&self.idle);
+        let (idle, total) = &mut *self.idle.lock();
         idle.retain(|_, senders| {
             let expired = senders.partition_point(|(_, since)| since.elapsed() >= IDLE_TIMEOUT);
             *total -= senders.drain(..expired).len();
@@ -175,7 +176,7 @@ impl Pool {
     async fn take(&self, key: &Key) -> Option<Sender> {
         loop {
             let (mut sender, since) = {
-                let (idle, total) = &mut *lock(&self.idle);
+                let (idle, total) = &mut *self.idle.lock();
                 idle.get_mut(key)?.pop().inspect(|_| *total -= 1)?
             };
             let is_usable = match &mut sender {
@@ -220,7 +221,7 @@ impl Lease {
     /// Keeps the connection for another request. The response must have been read to its end.
     pub(crate) fn release(self) {
         if self.upload.is_complete() {
-            let (idle, total) = &mut *lock(&self.pool.idle);
+            let (idle, total) = &mut *self.pool.idle.lock();
             if *total < self.pool.idle_max {
                 idle.entry(self.key).or_default().push((self.sender, Instant::now()));
                 *total += 1;

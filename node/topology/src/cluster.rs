@@ -2,10 +2,11 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use ipnet::IpNet;
+use parking_lot::MutexGuard;
 use skep_abi::Metric;
 use skep_bpf::{Datapath, EndpointSpec, LinkSpec, OVERLAY_VNI, Options, TUNNEL_PORT, Xdp};
 use skep_cni::{
@@ -107,12 +108,12 @@ pub struct MemberPod {
 /// The datapath, for the CNI side.
 struct Shared {
     netns: Arc<Netns>,
-    datapath: std::sync::Mutex<Option<Arc<Datapath>>>,
+    datapath: parking_lot::Mutex<Option<Arc<Datapath>>>,
 }
 
 impl Shared {
     fn get(&self) -> Arc<Datapath> {
-        let held = self.datapath.lock().unwrap_or_else(PoisonError::into_inner);
+        let held = self.datapath.lock();
         Arc::clone(held.as_ref().expect("the daemon is running"))
     }
 }
@@ -182,7 +183,7 @@ impl Cluster {
     /// # Panics
     /// The host does not support it; the message says why.
     pub fn new(setup: &Setup) -> Self {
-        let lock = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = ONE_AT_A_TIME.lock();
         let cluster = Self::beside_others(setup);
         let cluster = cluster.unwrap_or_else(|error| panic!("no test cluster on this host: {error:#}"));
         Self { _lock: Some(lock), ..cluster }
@@ -247,7 +248,7 @@ impl Cluster {
     /// The CNI side returns an error.
     pub fn replace_pod(&mut self, node: usize, pod: usize) -> Result<()> {
         let (node, runtime) = (&mut self.nodes[node], &self._runtime);
-        let is_running = node.datapath.datapath.lock().unwrap_or_else(PoisonError::into_inner).is_some();
+        let is_running = node.datapath.datapath.lock().is_some();
         let endpoints: Arc<dyn Endpoints> =
             if is_running { Arc::clone(&node.datapath) as _ } else { Arc::new(NoEndpoints) };
         let open = |options| runtime.block_on(Network::open(options, Arc::clone(&endpoints))).map(Arc::new);
@@ -310,7 +311,7 @@ impl Member {
         let links = uplinks.subscribe().borrow().clone();
         serve_links(&datapath, &netns, &links)?;
         let shared =
-            Arc::new(Shared { netns: Arc::clone(&netns), datapath: std::sync::Mutex::new(Some(Arc::new(datapath))) });
+            Arc::new(Shared { netns: Arc::clone(&netns), datapath: parking_lot::Mutex::new(Some(Arc::new(datapath))) });
         let cni = skep_cni::Options {
             pod_cidrs: spec.pod_cidrs.clone(),
             node_ips: spec.addresses.clone(),
@@ -386,7 +387,7 @@ impl Member {
 
     /// Ends the daemon.
     pub fn kill(&self) {
-        *self.datapath.datapath.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.datapath.datapath.lock() = None;
     }
 
     /// Adds an existing pod to a new daemon, as the CNI side does.
@@ -413,7 +414,7 @@ impl Member {
     /// The datapath returns an error.
     pub fn revive(&self) -> Result<()> {
         let datapath = self.netns.enter(|| Datapath::open(&self.options))??;
-        *self.datapath.datapath.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(datapath));
+        *self.datapath.datapath.lock() = Some(Arc::new(datapath));
         Ok(())
     }
 

@@ -2,10 +2,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context as _, Result};
+use parking_lot::Mutex;
 use skep_bpf::{Datapath, Options, detach_all};
 use skep_guard::{Cgroup, Netns, cgroup2_root};
 

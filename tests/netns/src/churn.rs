@@ -3,13 +3,13 @@
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use parking_lot::Mutex;
 use serde_json::json;
 use skep_bpf::{Datapath, Options};
 use skep_netmodel::{Model, NodeIdentity, Outcome};
@@ -121,7 +121,7 @@ impl Churn {
         churned.differences = differences.iter().map(|one| format!("{one:?}")).collect();
         churned.calls = traffic.calls.load(Ordering::Relaxed);
         churned.pings = traffic.pings.load(Ordering::Relaxed);
-        churned.failures = traffic.failures.into_inner().unwrap_or_else(PoisonError::into_inner);
+        churned.failures = traffic.failures.into_inner();
         world.datapath = daemon.datapath;
         Ok(churned)
     }
@@ -326,15 +326,11 @@ impl<'a> Traffic<'a> {
     }
 
     fn has_failed(&self) -> bool {
-        !self.failures().is_empty()
-    }
-
-    fn failures(&self) -> std::sync::MutexGuard<'_, Vec<String>> {
-        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
+        !self.failures.lock().is_empty()
     }
 
     fn fail(&self, what: &str, error: &std::io::Error) {
-        self.failures().push(format!("{what}: {error}"));
+        self.failures.lock().push(format!("{what}: {error}"));
     }
 
     /// Sends a request on every long-lived connection in turn. Their pods always exist.

@@ -4,9 +4,9 @@ use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
 use std::path::Path;
-use std::sync::{MutexGuard, PoisonError};
 
 use anyhow::Result;
+use parking_lot::MutexGuard;
 use skep_abi::Metric;
 use skep_bpf::{Datapath, EndpointSpec, LinkSpec, Options};
 use skep_testkit::{Cgroup, Netns};
@@ -57,7 +57,7 @@ impl World {
     /// # Panics
     /// The host does not support it: not root, no cgroup2, or an old kernel.
     pub fn new(pods: u8) -> Self {
-        let lock = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = ONE_AT_A_TIME.lock();
         Self::build(pods, lock).unwrap_or_else(|error| panic!("no test world on this host: {error:#}"))
     }
 

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use skep_raft::{NodeId, Options, Peers, Store, Timing};
 use skep_store::WatchLogLimits;
 use tokio_util::sync::CancellationToken;
@@ -46,10 +47,6 @@ impl Cluster {
         Arc::new(Cluster { network, bug, dir, members: Mutex::default() })
     }
 
-    fn members(&self) -> MutexGuard<'_, BTreeMap<NodeId, Member>> {
-        self.members.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn random(&self) -> &Random {
         &self.network.random
     }
@@ -60,29 +57,29 @@ impl Cluster {
 
     /// The IDs of all members, whether they run or not.
     pub(crate) fn ids(&self) -> Vec<NodeId> {
-        self.members().keys().copied().collect()
+        self.members.lock().keys().copied().collect()
     }
 
     pub(crate) fn running(&self) -> Vec<Life> {
-        self.members().values().filter_map(|member| member.running.clone()).collect()
+        self.members.lock().values().filter_map(|member| member.running.clone()).collect()
     }
 
     pub(crate) fn stopped(&self) -> Vec<NodeId> {
-        self.members().iter().filter(|(_, member)| member.running.is_none()).map(|(id, _)| *id).collect()
+        self.members.lock().iter().filter(|(_, member)| member.running.is_none()).map(|(id, _)| *id).collect()
     }
 
     /// Creates a member with an empty directory, and starts it.
     pub(crate) async fn create(&self, id: NodeId) -> Result<()> {
         let member =
             Member { dir: self.dir.join(format!("{id}.0")), timing: timing(self.random()), starts: 0, running: None };
-        self.members().insert(id, member);
+        self.members.lock().insert(id, member);
         self.start(id).await
     }
 
     pub(crate) async fn start(&self, id: NodeId) -> Result<()> {
         let end = CancellationToken::new();
         let (options, start) = {
-            let mut members = self.members();
+            let mut members = self.members.lock();
             let member = members.get_mut(&id).context("no such member")?;
             member.starts += 1;
             let join = id != 1 && self.bug != Some(Bug::SecondCluster);
@@ -99,7 +96,7 @@ impl Cluster {
         };
         self.note(format_args!("member {id} starts"));
         let store = Store::open(options).await.with_context(|| format!("member {id} does not start"))?;
-        if let Some(member) = self.members().get_mut(&id) {
+        if let Some(member) = self.members.lock().get_mut(&id) {
             member.running = Some(Life { id, start, store, end });
         }
         Ok(())
@@ -108,7 +105,7 @@ impl Cluster {
     /// Ends a member as a power failure does. It loses what it has not synced.
     pub(crate) fn crash(&self, id: NodeId) -> Result<()> {
         let (life, lost_dir) = {
-            let mut members = self.members();
+            let mut members = self.members.lock();
             let member = members.get_mut(&id).context("no such member")?;
             let Some(life) = member.running.take() else { return Ok(()) };
             let dir = self.dir.join(format!("{id}.{}", member.starts));
@@ -128,7 +125,7 @@ impl Cluster {
 
     /// Stops a member as an upgrade does.
     pub(crate) async fn stop(&self, id: NodeId) {
-        let life = self.members().get_mut(&id).and_then(|member| member.running.take());
+        let life = self.members.lock().get_mut(&id).and_then(|member| member.running.take());
         let Some(life) = life else { return };
         self.note(format_args!("member {id} stops"));
         let stopped = life.store.shutdown().await;
@@ -139,7 +136,7 @@ impl Cluster {
     /// Forgets a member that was removed from the cluster.
     pub(crate) fn forget(&self, id: NodeId) -> Result<()> {
         self.crash(id)?;
-        self.members().remove(&id);
+        self.members.lock().remove(&id);
         Ok(())
     }
 }

@@ -1,7 +1,8 @@
 //! The history of client requests and responses.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::linearizable::{self, Effect, Operation};
 
@@ -37,14 +38,10 @@ pub(crate) struct Call {
 }
 
 impl History {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a call. Without an answer, it may have its effect at any time, or never. `None` if
     /// it has none.
     pub(crate) fn called(&self, key: &'static str, effect: Option<Effect>) -> Call {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let called = state.tick();
         let operations = state.operations.entry(key).or_default();
         let at = operations.len();
@@ -56,7 +53,7 @@ impl History {
 
     /// Records the answer to a call.
     pub(crate) fn answered(&self, call: &Call, effect: Effect) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let answered = Some(state.tick());
         let operation = Operation { called: call.called, answered, effect };
         let operations = state.operations.entry(call.key).or_default();
@@ -67,12 +64,12 @@ impl History {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.state().operations.values().map(Vec::len).sum()
+        self.state.lock().operations.values().map(Vec::len).sum()
     }
 
     /// Checks every key by itself: linearizability is local.
     pub(crate) fn check(&self) -> Result<(), String> {
-        for (key, operations) in &self.state().operations {
+        for (key, operations) in &self.state.lock().operations {
             linearizable::check(operations).map_err(|reason| format!("key {key}: {reason}"))?;
         }
         Ok(())

@@ -6,9 +6,10 @@ mod log;
 mod watch;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skep_raft::{EntryId, MemberState, NodeId};
 use skep_store::StoreError;
 use thiserror::Error;
@@ -51,12 +52,12 @@ struct Checked {
 impl Invariants {
     /// Checks a batch of a watch after the current step.
     pub(crate) fn received(&self, received: Received) {
-        self.received.lock().unwrap_or_else(PoisonError::into_inner).push(received);
+        self.received.lock().push(received);
     }
 
     /// Ends the simulation after the current step, because a client noticed something.
     pub(crate) fn report(&self, violation: Violation) {
-        self.reported.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(violation);
+        self.reported.lock().get_or_insert(violation);
     }
 
     /// Checks after each step until one fails.
@@ -73,7 +74,7 @@ impl Invariants {
     }
 
     fn check(&self, checked: &mut Checked, running: &[Life]) -> Result<(), Violation> {
-        if let Some(violation) = self.reported.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(violation) = self.reported.lock().take() {
             return Err(violation);
         }
         let mut states = BTreeMap::new();
@@ -93,7 +94,7 @@ impl Invariants {
         // A member may have shown a revision and crashed before this check. Others will have it
         // later.
         let newest = checked.applied.newest_revision();
-        let mut waiting = self.received.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.received.lock();
         waiting
             .extract_if(.., |received| received.batch.revision <= newest)
             .try_for_each(|received| watch::check(&checked.applied.changes, &received))

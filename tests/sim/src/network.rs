@@ -4,11 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
+use parking_lot::Mutex;
 use skep_raft::{Handler, NodeId, Transport, TransportError};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -64,29 +65,25 @@ impl Network {
         Arc::new(Network { random, trace, bug, state: Mutex::new(state) })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn set_weather(&self, weather: Weather) {
-        self.state().weather = weather;
+        self.state.lock().weather = weather;
     }
 
     /// Cuts the link from one member to another. The other direction still works.
     pub(crate) fn cut(&self, from: NodeId, to: NodeId) {
-        self.state().cuts.insert((from, to));
+        self.state.lock().cuts.insert((from, to));
     }
 
     pub(crate) fn restore_links(&self) {
-        self.state().cuts.clear();
+        self.state.lock().cuts.clear();
     }
 
     /// Takes as long as a message, and says whether it arrives.
     async fn carry(&self, from: NodeId, to: NodeId) -> bool {
-        let Weather { loss_percent, delay_ms, .. } = self.state().weather.clone();
+        let Weather { loss_percent, delay_ms, .. } = self.state.lock().weather.clone();
         let is_lost = self.random.chance(loss_percent);
         tokio::time::sleep(self.random.millis(delay_ms)).await;
-        !is_lost && !self.state().cuts.contains(&(from, to))
+        !is_lost && !self.state.lock().cuts.contains(&(from, to))
     }
 
     async fn deliver(
@@ -106,7 +103,7 @@ impl Network {
             self.confirm_falsely(kind, &answers);
             return;
         }
-        let Some(Serving { life, handler }) = self.state().serving.get(&to).cloned() else {
+        let Some(Serving { life, handler }) = self.state.lock().serving.get(&to).cloned() else {
             // The machine is there, but nobody listens.
             let _ = answers.try_send(Err(TransportError::NotSent("connection refused".to_owned())));
             return;
@@ -124,7 +121,7 @@ impl Network {
         if let Ok(answer) = &answer {
             let lost = if arrives { "" } else { " lost" };
             self.trace.note(format_args!("{to} → {from}: answer to {}{lost}", Kind(kind)), answer);
-            self.state().answers.insert(kind, answer.clone());
+            self.state.lock().answers.insert(kind, answer.clone());
         }
         if arrives {
             // The first answer counts. The member may have given up, too.
@@ -135,7 +132,7 @@ impl Network {
     fn confirm_falsely(&self, kind: u8, answers: &mpsc::Sender<Result<Bytes, TransportError>>) {
         if self.bug == Some(Bug::FalseAnswer)
             && kind == Kind::APPEND
-            && let Some(answer) = self.state().answers.get(&kind)
+            && let Some(answer) = self.state.lock().answers.get(&kind)
         {
             let _ = answers.try_send(Ok(answer.clone()));
         }
@@ -192,7 +189,7 @@ struct Listener(Link);
 impl Drop for Listener {
     fn drop(&mut self) {
         let Link { network, member, life } = &self.0;
-        let mut state = network.state();
+        let mut state = network.state.lock();
         // The next start may have replaced it.
         if state.serving.get(member).is_some_and(|serving| serving.life == *life) {
             state.serving.remove(member);
@@ -203,7 +200,7 @@ impl Drop for Listener {
 impl Transport for Link {
     fn serve(&self, handler: Arc<dyn Handler>) -> BoxFuture<'static, ()> {
         let serving = Serving { life: self.life.clone(), handler };
-        let _former = self.network.state().serving.insert(self.member, serving);
+        let _former = self.network.state.lock().serving.insert(self.member, serving);
         let listener = Listener(self.clone());
         async move {
             listener.0.life.cancelled().await;
@@ -216,7 +213,7 @@ impl Transport for Link {
         async move {
             let network = &link.network;
             let is_repeatable = request.first().is_some_and(|kind| Kind(*kind).is_repeatable());
-            let repeat_percent = network.state().weather.repeat_percent;
+            let repeat_percent = network.state.lock().weather.repeat_percent;
             let copies = if is_repeatable && network.random.chance(repeat_percent) { 2 } else { 1 };
             let (answer, mut answers) = mpsc::channel(copies);
             for _ in 0..copies {

@@ -1,7 +1,7 @@
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -14,7 +14,7 @@ impl Random {
     }
 
     pub(crate) fn between(&self, range: Range<u64>) -> u64 {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).random_range(range)
+        self.0.lock().random_range(range)
     }
 
     pub(crate) fn chance(&self, percent: u64) -> bool {

@@ -1,8 +1,8 @@
 use std::collections::VecDeque;
 use std::fmt::Display;
 use std::hash::{DefaultHasher, Hasher};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -29,15 +29,11 @@ impl Trace {
         Trace { start: Instant::now(), news: Notify::new(), record: Mutex::default() }
     }
 
-    fn record(&self) -> MutexGuard<'_, Record> {
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a step. `data` belongs to it, but is not shown.
     pub(crate) fn note(&self, step: impl Display, data: &[u8]) {
         let step = format!("{:>8} ms  {step}", self.start.elapsed().as_millis());
         tracing::debug!("{step}");
-        let mut record = self.record();
+        let mut record = self.record.lock();
         record.count += 1;
         record.hash.write(step.as_bytes());
         record.hash.write(data);
@@ -49,12 +45,12 @@ impl Trace {
     }
 
     pub(crate) fn last_steps(&self) -> Vec<String> {
-        self.record().steps.iter().cloned().collect()
+        self.record.lock().steps.iter().cloned().collect()
     }
 
     /// The number of steps, and their hash.
     pub(crate) fn sum(&self) -> (u64, u64) {
-        let record = self.record();
+        let record = self.record.lock();
         (record.count, record.hash.finish())
     }
 }

@@ -3,11 +3,11 @@
 use std::fs::File;
 use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use kube::Client;
+use parking_lot::{Mutex, MutexGuard};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use skep_testkit::cluster::state_dir;
@@ -72,11 +72,11 @@ impl Run {
     }
 
     pub(crate) fn fleet(&self) -> MutexGuard<'_, Fleet> {
-        self.fleet.lock().unwrap_or_else(PoisonError::into_inner)
+        self.fleet.lock()
     }
 
     pub(crate) fn clients(&self) -> MutexGuard<'_, [Option<Client>; HOSTS]> {
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
+        self.clients.lock()
     }
 
     pub(crate) fn client(&self, host: usize) -> Option<Client> {
@@ -84,7 +84,7 @@ impl Run {
     }
 
     pub(crate) fn tally(&self) -> MutexGuard<'_, Tally> {
-        self.tally.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tally.lock()
     }
 
     /// The random numbers of one thread, which do not depend on the timing of the others.

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Service};
+use parking_lot::RwLock;
 use skep_netmodel::WIREGUARD_KEYS;
 use skep_registry::Registry;
 
@@ -113,34 +114,30 @@ impl Holders {
 
 impl Index {
     pub(crate) fn get(&self, key: &str) -> Option<Arc<Claims>> {
-        self.read().by_key.get(key).cloned()
+        self.tables.read().by_key.get(key).cloned()
     }
 
     /// The objects that have an address, by their keys.
     pub(crate) fn holders(&self, address: IpAddr) -> Vec<(String, Arc<Claims>)> {
-        let tables = self.read();
+        let tables = self.tables.read();
         let keys = tables.keys.get(&address).into_iter().flatten();
         keys.filter_map(|key| Some((key.clone(), Arc::clone(tables.by_key.get(key)?)))).collect()
     }
 
     /// Searches all objects but `own`, for claims that change too rarely to need an index.
     pub(crate) fn find_other(&self, own: &str, holds: impl Fn(&Claims) -> bool) -> Option<String> {
-        self.read().by_key.iter().find(|(key, claims)| *key != own && holds(claims)).map(|(key, _)| key.clone())
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, Tables> {
-        self.tables.read().unwrap_or_else(PoisonError::into_inner)
+        self.tables.read().by_key.iter().find(|(key, claims)| *key != own && holds(claims)).map(|(key, _)| key.clone())
     }
 }
 
 impl EventHandler for Index {
     fn reset(&self) {
-        *self.tables.write().unwrap_or_else(PoisonError::into_inner) = Tables::default();
+        *self.tables.write() = Tables::default();
     }
 
     fn changed(&self, key: &str, now: Option<&Cached>) {
         let claims = now.and_then(|now| (self.decode)(now.bytes()));
-        let mut tables = self.tables.write().unwrap_or_else(PoisonError::into_inner);
+        let mut tables = self.tables.write();
         for address in tables.by_key.remove(key).iter().flat_map(|former| &former.addresses) {
             if tables.keys.get_mut(address).is_some_and(|keys| keys.remove(key) && keys.is_empty()) {
                 tables.keys.remove(address);

@@ -10,12 +10,13 @@
 mod context;
 pub(super) mod expressions;
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use k8s_openapi::api::admissionregistration::v1::{
     MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, ValidatingAdmissionPolicy,
     ValidatingAdmissionPolicyBinding,
 };
+use parking_lot::RwLock;
 use serde::de::DeserializeOwned;
 use skep_admission_policy::{Binding, Bound, MutatingPolicy, Policy, Reinvocation, Set, ValidatingPolicy};
 use skep_registry::{Object, Registry};
@@ -47,11 +48,11 @@ struct Handler<P> {
 
 impl<P: Send + Sync> EventHandler for Handler<P> {
     fn reset(&self) {
-        (self.clear)(&mut self.set.write().unwrap_or_else(PoisonError::into_inner));
+        (self.clear)(&mut self.set.write());
     }
 
     fn changed(&self, key: &str, now: Option<&Cached>) {
-        (self.change)(&mut self.set.write().unwrap_or_else(PoisonError::into_inner), key, now);
+        (self.change)(&mut self.set.write(), key, now);
     }
 }
 
@@ -165,5 +166,5 @@ fn bound<P: AsRef<Policy>>(set: &RwLock<Set<P>>, attributes: &Attributes<'_>) ->
     if attributes.request.internal || attributes.is_review() || is_policy {
         return Vec::new();
     }
-    set.read().unwrap_or_else(PoisonError::into_inner).of_resource(&served.plural)
+    set.read().of_resource(&served.plural)
 }

@@ -8,10 +8,11 @@
 mod ledger;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ResourceQuota;
+use parking_lot::Mutex;
 use skep_admission::quota::{self, GroupResource, Write};
 use skep_registry::{Object, typed_mut, typed_ref};
 use skep_store::{CompareTarget, Revision};
@@ -54,7 +55,7 @@ pub(crate) struct QuotaLocks(Mutex<HashMap<String, Weak<RwLock<Ledger>>>>);
 
 impl QuotaLocks {
     fn of(&self, namespace: &str) -> Arc<RwLock<Ledger>> {
-        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.0.lock();
         if let Some(lock) = locks.get(namespace).and_then(Weak::upgrade) {
             return lock;
         }

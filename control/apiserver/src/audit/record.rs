@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Response, header};
 use http_body::{Body as _, Frame};
 use http_body_util::BodyExt;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
+use parking_lot::Mutex;
 use serde_json::json;
 
 use super::Queue;
@@ -30,7 +31,7 @@ struct Copied(Arc<Mutex<Vec<u8>>>);
 impl Copied {
     fn add(&self, frame: &Frame<bytes::Bytes>) {
         if let Some(data) = frame.data_ref() {
-            let mut copied = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut copied = self.0.lock();
             if copied.len() <= OBJECT_LEN_MAX {
                 copied.extend_from_slice(data);
             }
@@ -38,7 +39,7 @@ impl Copied {
     }
 
     fn take(&self) -> bytes::Bytes {
-        let copied = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let copied = std::mem::take(&mut *self.0.lock());
         if copied.len() > OBJECT_LEN_MAX { bytes::Bytes::new() } else { copied.into() }
     }
 }

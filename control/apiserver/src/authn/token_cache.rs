@@ -1,8 +1,9 @@
 //! A cache of tokens whose signatures were verified.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 
 /// Tokens in each half. The claims of a token take about a kilobyte.
@@ -34,16 +35,12 @@ impl<T> TokenCache<T> {
     pub(super) fn get<E>(&self, token: &str, verify: impl FnOnce() -> Result<T, E>) -> Result<Arc<T>, E> {
         let mut hash = Hash::default();
         hash.copy_from_slice(digest(&SHA256, token.as_bytes()).as_ref());
-        if let Some(known) = self.lock().find(&hash) {
+        if let Some(known) = self.halves.lock().find(&hash) {
             return Ok(known);
         }
         let claims = Arc::new(verify()?);
-        self.lock().insert(hash, Arc::clone(&claims));
+        self.halves.lock().insert(hash, Arc::clone(&claims));
         Ok(claims)
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Halves<T>> {
-        self.halves.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -92,7 +89,7 @@ mod tests {
         }
         let before = show("other-0");
         assert_eq!(show("first"), before + 1, "an unused token is evicted");
-        let halves = cache.lock();
+        let halves = cache.halves.lock();
         assert!(halves.young.len() <= HALF_LEN_MAX && halves.old.len() <= HALF_LEN_MAX);
     }
 

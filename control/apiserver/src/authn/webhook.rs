@@ -1,10 +1,10 @@
 //! Webhook token authentication (`TokenReview`).
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
+use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use skep_clock::InstantExt as _;
 use tokio::time::Instant;
@@ -37,7 +37,7 @@ impl TokenWebhook {
     pub(super) async fn authenticate(&self, token: &str, audiences: &[String], own: &[String]) -> Answer {
         let asked = format!("{token}\n{}", audiences.join("\n"));
         let key = digest(&SHA256, asked.as_bytes()).as_ref().to_vec();
-        if let Some((until, answer)) = self.known().get(&key)
+        if let Some((until, answer)) = self.known.lock().get(&key)
             && Instant::now() < *until
         {
             return answer.clone();
@@ -67,7 +67,7 @@ impl TokenWebhook {
             (_, Some(error)) if !error.is_empty() => return Err(error),
             _ => Err(String::new()),
         };
-        let mut known = self.known();
+        let mut known = self.known.lock();
         if known.len() >= CACHE_LEN_MAX {
             let now = Instant::now();
             // Anyone can cause rejections, so they must not evict valid tokens.
@@ -78,9 +78,5 @@ impl TokenWebhook {
         }
         known.insert(key, (Instant::now().plus(self.cache_ttl), answer.clone()));
         answer
-    }
-
-    fn known(&self) -> std::sync::MutexGuard<'_, HashMap<Vec<u8>, (Instant, Answer)>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -3,10 +3,11 @@
 //! accounts that one of its pods refers to.
 
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock, PoisonError, RwLock};
+use std::sync::{Arc, LazyLock};
 
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, SecretReference};
 use k8s_openapi::api::rbac::v1::PolicyRule;
+use parking_lot::RwLock;
 use skep_rbac::Action;
 use skep_registry::claim_ref;
 
@@ -113,13 +114,13 @@ pub(super) struct Nodes(RwLock<Graph>);
 
 impl Nodes {
     fn write<T>(&self, change: impl FnOnce(&mut Graph) -> T) -> T {
-        change(&mut self.0.write().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.0.write())
     }
 
     /// Whether one of the node's pods refers to the object.
     fn refers(&self, node: &str, kind: &str, namespace: &str, name: &str) -> bool {
         let key = if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") };
-        self.0.read().unwrap_or_else(PoisonError::into_inner).refers(node, kind, &key)
+        self.0.read().refers(node, kind, &key)
     }
 
     /// Decides an action of a node. `selected_node` is the `spec.nodeName` that a list or watch

@@ -3,11 +3,12 @@
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use jiff::SignedDuration;
 use k8s_openapi::api::admissionregistration::v1::MatchCondition;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
 use skep_admission_policy::Conditions;

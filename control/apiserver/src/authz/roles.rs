@@ -1,8 +1,9 @@
 //! An index of roles and bindings. The watch cache keeps it up to date.
 
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding};
+use parking_lot::RwLock;
 use serde::de::DeserializeOwned;
 use skep_rbac::{Action, Binding, Grant, Index, RoleKey, RoleNotFound};
 
@@ -19,25 +20,16 @@ fn subject(user: &UserInfo) -> skep_rbac::UserInfo<'_> {
 }
 
 impl Roles {
-    fn read(&self) -> RwLockReadGuard<'_, Index> {
-        // Each write changes one entry, so a panic cannot leave a partial change.
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, Index> {
-        self.0.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn decide(&self, user: &UserInfo, action: &Action<'_>) -> Result<Grant, Vec<RoleNotFound>> {
-        self.read().decide(subject(user), action)
+        self.0.read().decide(subject(user), action)
     }
 
     pub(super) fn rules(&self, user: &UserInfo, namespace: Option<&str>) -> (Vec<PolicyRule>, Vec<RoleNotFound>) {
-        self.read().rules(subject(user), namespace)
+        self.0.read().rules(subject(user), namespace)
     }
 
     pub(super) fn role(&self, key: &RoleKey) -> Result<Vec<PolicyRule>, RoleNotFound> {
-        self.read().role(key).map(<[PolicyRule]>::to_vec)
+        self.0.read().role(key).map(<[PolicyRule]>::to_vec)
     }
 }
 
@@ -75,7 +67,7 @@ fn object<T: DeserializeOwned>(now: Option<&Cached>) -> Option<T> {
 
 impl EventHandler for RoleHandler {
     fn reset(&self) {
-        let mut index = self.roles.write();
+        let mut index = self.roles.0.write();
         match self.part {
             Part::ClusterRoles => index.clear_roles(false),
             Part::Roles => index.clear_roles(true),
@@ -93,19 +85,19 @@ impl EventHandler for RoleHandler {
         match self.part {
             Part::ClusterRoles => {
                 let rules = object::<ClusterRole>(now).map(|role| role.rules.unwrap_or_default());
-                self.roles.write().set_role(role(), rules);
+                self.roles.0.write().set_role(role(), rules);
             }
             Part::Roles => {
                 let rules = object::<Role>(now).map(|role| role.rules.unwrap_or_default());
-                self.roles.write().set_role(role(), rules);
+                self.roles.0.write().set_role(role(), rules);
             }
             Part::ClusterRoleBindings => {
                 let binding = object::<ClusterRoleBinding>(now).map(|object| Binding::of_cluster(&object));
-                self.roles.write().set_binding(None, name, binding);
+                self.roles.0.write().set_binding(None, name, binding);
             }
             Part::RoleBindings => {
                 let binding = object::<RoleBinding>(now).map(|object| Binding::of_namespace(&object));
-                self.roles.write().set_binding(namespace, name, binding);
+                self.roles.0.write().set_binding(namespace, name, binding);
             }
         }
     }

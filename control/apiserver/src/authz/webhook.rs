@@ -1,12 +1,12 @@
 //! Webhook authorizers (`SubjectAccessReview`).
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::authorization::v1::{
     NonResourceAttributes, ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec,
 };
+use parking_lot::Mutex;
 use serde_json::Value;
 use skep_admission_policy::{Access, Conditions, Input};
 use skep_clock::InstantExt as _;
@@ -86,7 +86,7 @@ impl WebhookAuthorizer {
             Err(error) => return self.failed(&error),
         }
         let key = request.to_string();
-        if let Some((until, decision)) = self.known().get(&key)
+        if let Some((until, decision)) = self.known.lock().get(&key)
             && Instant::now() < *until
         {
             return decision.clone();
@@ -124,7 +124,7 @@ impl WebhookAuthorizer {
     }
 
     fn remember(&self, key: String, until: Instant, decision: Decision) {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         if known.len() >= CACHE_LEN_MAX {
             let now = Instant::now();
             known.retain(|_, (until, _)| now < *until);
@@ -133,9 +133,5 @@ impl WebhookAuthorizer {
             }
         }
         known.insert(key, (until, decision));
-    }
-
-    fn known(&self) -> std::sync::MutexGuard<'_, HashMap<String, (Instant, Decision)>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -3,7 +3,7 @@
 //! watches the API, as upstream, would leave a gap after `Established`.
 
 use std::collections::HashMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use skep_encryption::Store;
@@ -132,7 +132,7 @@ async fn install(
         .await?;
     }
     let count = new.len();
-    let mut state = cache.state.write().unwrap_or_else(PoisonError::into_inner);
+    let mut state = cache.state.write();
     state.resources.extend(objects.into_iter().map(|(slot, items)| (slot, ResourceCache::new(items, revision))));
     cache.registry.store(Arc::new(next));
     for slot in gone {

@@ -94,7 +94,7 @@ impl ChangeFeed {
             }
         }
         let (revisions, reads) = {
-            let (state, registry) = (self.cache.read(), self.cache.registry());
+            let (state, registry) = (self.cache.state.read(), self.cache.registry());
             let read = |followed: &mut Followed| {
                 let FeedSource { group, version, resource, prefix } = followed.source;
                 let slot = Served::find(&registry, group, version, resource).map(|served| served.index());

@@ -2,9 +2,10 @@
 //! server has just encoded.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::object::EncodedObject;
 
@@ -22,13 +23,13 @@ impl PendingWrites {
     /// Adds the object that a write is about to store. Dropping the guard removes it, unless the
     /// guard is [committed](PendingWrite::commit).
     pub(crate) fn insert(&self, key: Bytes, slot: usize, object: &Arc<EncodedObject>) -> PendingWrite<'_> {
-        self.lock().insert(key.clone(), Entry { slot, object: Arc::clone(object) });
+        self.0.lock().insert(key.clone(), Entry { slot, object: Arc::clone(object) });
         PendingWrite { pending: self, key, object: Arc::clone(object), committed: false }
     }
 
     /// Removes the entry of a key. Returns its object and slot if `value` is what was stored.
     pub(super) fn remove(&self, key: &[u8], value: &[u8]) -> Option<(usize, Arc<EncodedObject>)> {
-        let known = self.lock().remove(key)?;
+        let known = self.0.lock().remove(key)?;
         let encoded = &known.object.encoded;
         // Usually the store returns the same buffer that it was given.
         let same = std::ptr::eq(&encoded[..], value) || encoded == value;
@@ -37,11 +38,7 @@ impl PendingWrites {
 
     /// Removes all entries. Used when events may have been skipped.
     pub(super) fn clear(&self) {
-        self.lock().clear();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<Bytes, Entry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().clear();
     }
 }
 
@@ -65,7 +62,7 @@ impl Drop for PendingWrite<'_> {
         if self.committed {
             return;
         }
-        let mut known = self.pending.lock();
+        let mut known = self.pending.0.lock();
         // Another write of the same object may have replaced the entry.
         if known.get(&self.key).is_some_and(|known| Arc::ptr_eq(&known.object, &self.object)) {
             known.remove(&self.key);
@@ -113,6 +110,6 @@ mod tests {
         assert!(pending.remove(b"k", &value).is_some());
         drop(pending.insert(key, 7, &two));
         assert!(pending.remove(b"k", &value).is_none());
-        assert!(pending.lock().is_empty());
+        assert!(pending.0.lock().is_empty());
     }
 }

@@ -1,7 +1,7 @@
 //! The reflector: keeps the watch cache in sync with the store.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -298,7 +298,7 @@ impl Cache {
         let registry = self.registry();
         let events = || batches.iter().flat_map(|batch| &batch.events);
         let decoded: Vec<_> = events().map(|event| decoded(self, shard, &registry, event)).collect();
-        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.write();
         for (event, decoded) in events().zip(decoded) {
             match (decoded, event) {
                 (Some(Applied::Claim), Event::Put { kv, .. }) => {
@@ -338,7 +338,7 @@ impl Cache {
         revision: Revision,
     ) {
         self.pending.clear();
-        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.write();
         for (slot, handler) in self.handlers.iter().filter(|(slot, _)| self.layout.shard(**slot) == shard) {
             handler.reset();
             for item in items.get(slot).into_iter().flat_map(BTreeMap::values) {

@@ -6,7 +6,7 @@
 //! until it is gone, because finalizers may hold its objects.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -14,6 +14,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceDefinition, CustomResourceDefinitionNames,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use parking_lot::Mutex;
 use skep_registry::{Registry, typed_mut, typed_ref};
 use skep_store::{Op, Txn};
 use skep_supervisor::{catch, catch_future};
@@ -166,7 +167,7 @@ impl DefinitionController {
 
     /// Starts the task that finalizes a definition, unless it runs already.
     fn start_finalizing(&self, name: &str) {
-        let new = self.finalizing.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned());
+        let new = self.finalizing.lock().insert(name.to_owned());
         if !new {
             return;
         }
@@ -181,7 +182,7 @@ impl DefinitionController {
                 tracing::warn!(definition = name, %error, "failed to delete the CRD's objects; retrying");
                 tokio::time::sleep(RETRY_WAIT).await;
             }
-            controller.finalizing.lock().unwrap_or_else(PoisonError::into_inner).remove(&name);
+            controller.finalizing.lock().remove(&name);
         }));
     }
 

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::io::{Read as _, Write as _};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512};
 use skep_clock::TimestampExt as _;
@@ -152,7 +153,7 @@ impl Documents {
     /// The current document. Only one is made at a time.
     fn get(&self, registry: &Registry, remotes: &[OpenApi], name: &Name) -> Result<Option<Arc<Document>>, ApiError> {
         let sources = sources(registry, remotes, name);
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.held.lock();
         if let Some(document) = held.get(name).filter(|document| document.sources == sources) {
             return Ok(Some(Arc::clone(document)));
         }

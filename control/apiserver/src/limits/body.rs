@@ -5,7 +5,7 @@
 //! outside.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use http_body::Body as _;
 use http_body_util::BodyDataStream;
+use parking_lot::Mutex;
 use skep_https::count_refusal;
 use tokio::time::Instant;
 
@@ -58,17 +59,17 @@ impl Readers {
     fn add(&self, body: Body) -> Reader {
         let progress = Progress { chunks: Some(BodyDataStream::new(body)), behind_since: Some(Instant::now()) };
         let progress = Arc::new(Mutex::new(progress));
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(&progress));
+        self.0.lock().push(Arc::downgrade(&progress));
         Reader(progress)
     }
 
     /// Drops the bodies of slow readers, and with them the objects that they have yet to send.
     pub(super) fn end_slow(&self, now: Instant) {
-        let mut all = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut all = std::mem::take(&mut *self.0.lock());
         all.retain(|progress| {
             let Some(progress) = progress.upgrade() else { return false };
             // The body is locked while it is polled.
-            let Ok(mut progress) = progress.try_lock() else { return true };
+            let Some(mut progress) = progress.try_lock() else { return true };
             let is_slow = progress.behind_since.is_some_and(|since| now.duration_since(since) > READ_TIMEOUT);
             if is_slow {
                 progress.chunks = None;
@@ -76,7 +77,7 @@ impl Readers {
             }
             !is_slow
         });
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).append(&mut all);
+        self.0.lock().append(&mut all);
     }
 }
 
@@ -84,7 +85,7 @@ impl Stream for Reader {
     type Item = Result<Bytes, BoxError>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let mut progress = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut progress = self.0.lock();
         let Some(chunks) = &mut progress.chunks else { return Poll::Ready(Some(Err("client is too slow".into()))) };
         let polled = chunks.poll_next_unpin(cx);
         progress.behind_since = polled.is_ready().then(|| progress.behind_since.unwrap_or_else(Instant::now));

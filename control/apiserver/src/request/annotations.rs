@@ -1,7 +1,9 @@
 //! Annotations of a request for the audit log.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::user::UserInfo;
 
@@ -47,6 +49,6 @@ impl Annotations {
     }
 
     pub(crate) fn with<T>(&self, note: impl FnOnce(&mut Noted) -> T) -> Option<T> {
-        self.0.as_ref().map(|noted| note(&mut noted.lock().unwrap_or_else(PoisonError::into_inner)))
+        self.0.as_ref().map(|noted| note(&mut noted.lock()))
     }
 }

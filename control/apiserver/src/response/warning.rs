@@ -1,8 +1,9 @@
 //! `Warning` headers.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use http::{HeaderValue, Response, header};
+use parking_lot::Mutex;
 
 use crate::response::Body;
 
@@ -18,7 +19,7 @@ pub(crate) struct Warnings(Arc<Mutex<Vec<String>>>);
 
 impl Warnings {
     pub(crate) fn add(&self, text: impl Into<String>) {
-        let (text, mut texts) = (text.into(), self.texts());
+        let (text, mut texts) = (text.into(), self.0.lock());
         if !text.is_empty() && texts.len() < COUNT_MAX && !texts.contains(&text) {
             texts.push(text);
         }
@@ -31,7 +32,7 @@ impl Warnings {
     /// Adds a header for each text. Skips texts that are not valid in a header.
     pub(crate) fn write(&self, response: &mut Response<Body>) {
         let mut room = BYTES_MAX;
-        for text in self.texts().iter() {
+        for text in self.0.lock().iter() {
             let quoted = text.replace('\\', "\\\\").replace('"', "\\\"");
             let Some(rest) = room.checked_sub(quoted.len()) else { return };
             room = rest;
@@ -39,11 +40,6 @@ impl Warnings {
                 response.headers_mut().append(header::WARNING, value);
             }
         }
-    }
-
-    fn texts(&self) -> MutexGuard<'_, Vec<String>> {
-        // The list is valid even after a panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,10 +2,11 @@
 //! levels up to date.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::flowcontrol::v1::{FlowSchema, PriorityLevelConfiguration};
+use parking_lot::Mutex;
 use skep_fairness::{Flow, Levels, Refusal, Schemas, Ticket};
 use skep_registry::Registry;
 use tokio::sync::oneshot;
@@ -47,7 +48,7 @@ struct Seat {
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        let mut state = self.fairness.lock();
+        let mut state = self.fairness.0.lock();
         state.waiting.remove(&self.ticket.id);
         state.levels.leave(&self.ticket, self.started.elapsed().as_secs_f64());
         state.start();
@@ -71,11 +72,6 @@ impl Fairness {
         Self(Mutex::new(State { schemas: Schemas::default(), levels, waiting: HashMap::new() }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // A panic cannot leave a partial change.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits until the request may run. `None` if no schema matches it: before the first ones
     /// exist.
     ///
@@ -89,7 +85,7 @@ impl Fairness {
     ) -> Result<Option<Turn>, Flow> {
         let subject = skep_rbac::UserInfo { name: &user.name, groups: &user.groups };
         let (mut turn, waits) = {
-            let mut state = self.lock();
+            let mut state = self.0.lock();
             let State { schemas, levels, .. } = &*state;
             let Some(flow) = schemas.flow(subject, action, |level| levels.uid(level).is_some()) else {
                 return Ok(None);
@@ -141,21 +137,21 @@ pub(crate) fn event_handlers(fairness: &Arc<Fairness>, registry: &Registry) -> V
 
 impl EventHandler for SchemaHandler {
     fn reset(&self) {
-        self.0.lock().schemas.clear();
+        self.0.0.lock().schemas.clear();
     }
 
     fn changed(&self, key: &str, now: Option<&Cached>) {
-        self.0.lock().schemas.set(key, now.and_then(|object| object.typed::<FlowSchema>()));
+        self.0.0.lock().schemas.set(key, now.and_then(|object| object.typed::<FlowSchema>()));
     }
 }
 
 impl EventHandler for LevelHandler {
     fn reset(&self) {
-        self.0.lock().levels.clear();
+        self.0.0.lock().levels.clear();
     }
 
     fn changed(&self, key: &str, now: Option<&Cached>) {
-        let mut state = self.0.lock();
+        let mut state = self.0.0.lock();
         state.levels.set(key, now.and_then(|object| object.typed::<PriorityLevelConfiguration>()));
         metrics::set_nominal_seats(state.levels.nominal_seats());
         state.start();

@@ -6,13 +6,14 @@
 //! slow webhook would stall the watches of all resources.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use parking_lot::Mutex;
 use serde_json::Value;
 use skep_crd::Conversion;
 
@@ -78,7 +79,7 @@ impl Converter {
     pub(crate) async fn prepare(&self, served: &Served, objects: &[Arc<Cached>]) -> Result<(), ApiError> {
         let mut reviews: Vec<Review> = Vec::new();
         {
-            let mut known = self.reviews.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut known = self.reviews.lock();
             let mut new = Vec::new();
             for object in objects.iter().filter(|object| object.converted().is_none()) {
                 match known.get(&address(object)) {
@@ -106,7 +107,7 @@ impl Converter {
         let review = tokio::spawn(async move {
             let converted = skep_supervisor::catch_future(convert_cached(&clients, definition, &served, &batch)).await;
             let converted = converted.unwrap_or_else(|panic| Err(ApiError::from(panic).to_string()));
-            let mut known = reviews.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut known = reviews.lock();
             batch.iter().for_each(|object| drop(known.remove(&address(object))));
             converted.map_err(Arc::from)
         });

@@ -2,10 +2,11 @@
 //! could keep its status, binding or deletion from being written. This covers one server's writes.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::request::UserInfo;
@@ -26,7 +27,7 @@ impl Precedence {
     /// Call this before each attempt reads the object, and keep the guard until the next one.
     pub(super) async fn enter(&self, user: &UserInfo, key: Bytes, is_retry: bool) -> Option<Guard> {
         let mut released = {
-            let mut retried = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut retried = self.0.lock();
             let held = retried.get(&key).and_then(Weak::upgrade);
             if is_retry && user.account().is_system() {
                 let guard = held.unwrap_or_default();

@@ -1,11 +1,12 @@
 //! The audit log: the recorded events, in the file and at the webhook.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Pod};
 use kube::api::{Api, Patch, PatchParams, PostParams};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_apiserver::{AuditOptions, Options};
 use skep_codec::from_value;
@@ -113,7 +114,7 @@ async fn a_webhook_gets_events_in_batches() {
     let lists = Arc::<Mutex<Vec<Value>>>::default();
     let got = Arc::clone(&lists);
     let webhook = Outside::start(move |_, _, list| {
-        got.lock().unwrap().push(list);
+        got.lock().push(list);
         json!("ok")
     })
     .await;
@@ -125,7 +126,7 @@ async fn a_webhook_gets_events_in_batches() {
     server.config_maps().create(&PostParams::default(), &config_map("large", &"x".repeat(200_000))).await.unwrap();
     let both = async {
         loop {
-            let lists = lists.lock().unwrap().clone();
+            let lists = lists.lock().clone();
             let events: Vec<Value> = lists.iter().flat_map(|list| list["items"].as_array().unwrap().clone()).collect();
             if events.len() == 2 {
                 return (lists, events);

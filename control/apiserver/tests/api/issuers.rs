@@ -1,14 +1,15 @@
 //! OIDC issuers, token webhooks and authorization webhooks.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, ListParams};
+use parking_lot::Mutex;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 use serde_json::{Value, json};
@@ -49,7 +50,7 @@ async fn issuer(keys: &Arc<Mutex<Vec<Value>>>) -> Outside {
     let keys = Arc::clone(keys);
     Outside::start(move |url, path, _| match path {
         "/.well-known/openid-configuration" => json!({"issuer": url, "jwks_uri": format!("{url}/keys")}),
-        "/keys" => json!({"keys": *keys.lock().unwrap()}),
+        "/keys" => json!({"keys": *keys.lock()}),
         _ => Value::Null,
     })
     .await
@@ -154,7 +155,7 @@ async fn tokens_of_an_openid_issuer_authenticate() {
     assert!(refused.message.contains("User \"oidc:jane\" cannot list"), "{}", refused.message);
 
     // The issuer rotates its key: the next token triggers a fetch.
-    *keys.lock().unwrap() = vec![next.public()];
+    *keys.lock() = vec![next.public()];
     wait(server, &next.sign(&claims), is_valid).await;
     assert!(!is_valid(&review(server, &first).await), "its key was withdrawn");
 
@@ -217,7 +218,7 @@ async fn webhooks_authorize_in_their_order() {
     let seen = Arc::clone(&specs);
     let webhook = Outside::start(move |_, path, mut review| {
         let spec = review["spec"].clone();
-        seen.lock().unwrap().push(spec.clone());
+        seen.lock().push(spec.clone());
         review["status"] = match (path, spec["user"].as_str()) {
             ("/first", Some("banned")) => json!({"allowed": false, "denied": true, "reason": "banned here"}),
             ("/last", Some("jane")) => json!({"allowed": true, "reason": "a friend"}),
@@ -253,10 +254,10 @@ async fn webhooks_authorize_in_their_order() {
     list("jane", &[]).await.unwrap();
     list("jane", &[]).await.unwrap();
     list("banned", &["system:masters"]).await.unwrap();
-    assert!(specs.lock().unwrap().iter().all(|spec| spec["user"] == "jane"), "administrators skip the webhook");
-    assert_eq!(specs.lock().unwrap().len(), 2, "responses are cached");
+    assert!(specs.lock().iter().all(|spec| spec["user"] == "jane"), "administrators skip the webhook");
+    assert_eq!(specs.lock().len(), 2, "responses are cached");
     let attributes = json!({"namespace": "default", "verb": "list", "resource": "configmaps"});
-    assert_eq!(specs.lock().unwrap()[0]["resourceAttributes"], attributes);
+    assert_eq!(specs.lock()[0]["resourceAttributes"], attributes);
     let refused = refusal(list("banned", &[]).await);
     assert!(refused.message.ends_with("in the namespace \"default\": banned here"), "{}", refused.message);
     let failed = refusal(list("broken", &[]).await);

@@ -1,6 +1,6 @@
 //! One request, followed from its client through the API server to a webhook.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -8,6 +8,7 @@ use http::{Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use opentelemetry_sdk::trace::{SdkTracerProvider, SpanData};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_telemetry::RecordedSpans;
 use tracing_subscriber::layer::SubscriberExt;
@@ -19,7 +20,7 @@ const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 
 /// Allows everything, and keeps the header with its span.
 async fn allow(request: Request<Incoming>, seen: Arc<Mutex<String>>) -> Response<crate::extension::Body> {
-    *seen.lock().unwrap() = request.headers()["traceparent"].to_str().unwrap().to_owned();
+    *seen.lock() = request.headers()["traceparent"].to_str().unwrap().to_owned();
     let review: Value = serde_json::from_slice(&request.into_body().collect().await.unwrap().to_bytes()).unwrap();
     let response = json!({"uid": review["request"]["uid"], "allowed": true});
     let answer = json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response});
@@ -58,7 +59,7 @@ async fn a_webhook_belongs_to_the_trace_of_its_request() {
     for part in [hook, store] {
         assert_eq!(part.parent_span_id, request.span_context.span_id());
     }
-    assert_eq!(*seen.lock().unwrap(), format!("00-{TRACE}-{}-01", hook.span_context.span_id()));
+    assert_eq!(*seen.lock(), format!("00-{TRACE}-{}-01", hook.span_context.span_id()));
 
     // Somebody else's trace is only linked.
     let request = Request::get("/version").header("traceparent", parent).body(Vec::new()).unwrap();

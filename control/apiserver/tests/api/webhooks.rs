@@ -1,8 +1,8 @@
 //! Admission webhooks, with a webhook server of the test's own.
 
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base64::Engine;
@@ -12,6 +12,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, PostParams};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
@@ -73,7 +74,7 @@ impl Hooks {
         }
         let request = &review["request"];
         let uid = request["uid"].clone();
-        self.requests.lock().unwrap().push((path.to_owned(), review));
+        self.requests.lock().push((path.to_owned(), review));
         let (kind, argument) = path[1..].split_once('/').unwrap_or((&path[1..], ""));
         let patched = |patch: Value| json!({"uid": uid, "allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(patch.to_string())});
         let response = match kind {
@@ -94,7 +95,7 @@ impl Hooks {
             }
             // Writes into the namespace of the request.
             "write" => {
-                let client = self.client.lock().unwrap().clone().unwrap();
+                let client = self.client.lock().clone().unwrap();
                 let maps: Api<ConfigMap> = Api::default_namespaced(client);
                 maps.create(&PostParams::default(), &config_map("by-webhook", "1")).await.unwrap();
                 json!({"uid": uid, "allowed": true})
@@ -134,7 +135,7 @@ impl Cluster {
 
     async fn of(server: Server) -> Self {
         let hooks = Arc::new(Hooks::default());
-        *hooks.client.lock().unwrap() = Some(server.client());
+        *hooks.client.lock() = Some(server.client());
         let extension = hooks.listen("localhost").await;
         Self { server, extension, hooks }
     }
@@ -192,7 +193,7 @@ impl Cluster {
 
     /// The requests since the last call.
     fn requests(&self) -> Vec<(String, Value)> {
-        std::mem::take(&mut *self.hooks.requests.lock().unwrap())
+        std::mem::take(&mut *self.hooks.requests.lock())
     }
 
     fn paths(&self) -> Vec<String> {
@@ -544,7 +545,7 @@ async fn a_waiting_webhook_stops_nobody_else() {
     cluster.validating(vec![cluster.hook("/wait", "configmaps", json!({"timeoutSeconds": 30}))]).await;
     let secrets = "/api/v1/namespaces/default/secrets";
     let (waiting, other) = (cluster.create_map("x"), async {
-        while cluster.hooks.requests.lock().unwrap().is_empty() {
+        while cluster.hooks.requests.lock().is_empty() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let created = cluster.server.json("POST", secrets, &json!({"metadata": {"name": "s"}})).await;

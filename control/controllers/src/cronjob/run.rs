@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -10,6 +10,7 @@ use jiff::tz::TimeZone;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::api::DeleteParams;
+use parking_lot::Mutex;
 use skep_informer::{Recorder, reference};
 use skep_reconcile::{Reconciler, Requeue};
 
@@ -35,7 +36,7 @@ pub(crate) async fn run(context: Context) {
     controller.cron_jobs.informer().on_change(move |change| {
         let (Some(old), Some(new)) = (&change.old, &change.new) else { return };
         if old.spec.schedule != new.spec.schedule || old.spec.time_zone != new.spec.time_zone {
-            let mut times = rescheduled.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut times = rescheduled.lock();
             times.insert(ObjectKey::of(new.as_ref()), Timestamp::now());
         }
     });
@@ -64,7 +65,7 @@ impl Reconciler for Controller {
     with_keys_of!(cron_jobs);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        let mut rescheduled = self.rescheduled.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rescheduled = self.rescheduled.lock();
         let Some(cron_job) = self.cron_jobs.get(key) else {
             rescheduled.remove(key);
             return Ok(None);

@@ -92,7 +92,7 @@ impl Controller {
             allocated_devices: allocated.len(),
             pods: pods.len(),
             namespaces: pods.iter().map(|pod| &pod.namespace).collect::<BTreeSet<_>>().len(),
-            evicted_pods: caches.evicted().get(uid(rule)).copied().unwrap_or(0),
+            evicted_pods: caches.evicted.lock().get(uid(rule)).copied().unwrap_or(0),
             ..Counts::default()
         };
         if rule.spec.taint.effect == "None" {

@@ -1,10 +1,11 @@
 //! The controller. Its keys are Services.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Endpoints, ObjectReference};
 use kube::api::DeleteParams;
+use parking_lot::Mutex;
 use skep_reconcile::Reconciler;
 
 use super::plan::{self, Observed, Plan, is_own};
@@ -25,7 +26,7 @@ pub(crate) async fn run(context: Context) {
         let (Some(service), None) = (&change.old, &change.new) else { return };
         let key = ObjectKey::of(service.as_ref());
         if let Some(endpoints) = endpoints.get(&key) {
-            abandoned.lock().unwrap_or_else(PoisonError::into_inner).insert(key, endpoints.metadata.uid.clone());
+            abandoned.lock().insert(key, endpoints.metadata.uid.clone());
         }
     });
     controller.selection.enqueue_on_change(&queue);
@@ -65,7 +66,7 @@ impl Reconciler for Controller {
         let service = self.selection.services.get(key);
         let pods = service.as_ref().map(|service| self.selection.pods_of(service)).unwrap_or_default();
         let endpoints = self.endpoints.get(key);
-        let mut abandoned = self.abandoned.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut abandoned = self.abandoned.lock();
         let is_abandoned =
             service.is_none() && endpoints.as_ref().is_some_and(|it| abandoned.get(key) == Some(&it.metadata.uid));
         if !is_abandoned {

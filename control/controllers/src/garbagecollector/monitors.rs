@@ -2,13 +2,14 @@
 
 use std::collections::{HashMap, HashSet};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use kube::Client;
 use kube::core::ApiResource;
 use kube::discovery::{ApiCapabilities, Discovery, Scope, verbs};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use skep_informer::{RawObject, WatchEvent};
 use skep_reconcile::{CancellationToken, WorkQueue};
@@ -105,7 +106,7 @@ pub(crate) async fn run_monitors(
                     discovery.groups().flat_map(|group| group.versions().map(move |version| (group, version)));
                 let owners = versions.flat_map(|(group, version)| group.versioned_resources(version));
                 let owners = owners.map(ServedResource::from).map(by_kind).collect();
-                *resources.lock().unwrap_or_else(PoisonError::into_inner) = owners;
+                *resources.lock() = owners;
                 unlisted.0.send_if_modified(|kinds| {
                     let first = kinds.is_none();
                     kinds.get_or_insert_with(|| served.keys().cloned().collect());
@@ -155,7 +156,7 @@ async fn watch(
     while let Some(event) = events.next().await {
         let is_listed = matches!(event, WatchEvent::InitDone(_));
         let concerned = {
-            let mut graph = graph.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut graph = graph.lock();
             let uids = process_event(&mut graph, &served.resource, &mut listing, event);
             Vec::from_iter(uids.iter().filter_map(|uid| graph.get(uid)))
         };

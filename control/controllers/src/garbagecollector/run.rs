@@ -1,12 +1,13 @@
 //! The controller. Its keys are namespaces and UIDs.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::Api;
 use kube::Client;
 use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, Preconditions};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_informer::Recorder;
 use skep_reconcile::{Reconciler, Requeue, WorkQueue};
@@ -140,7 +141,7 @@ impl Reconciler for Controller {
 
 impl Controller {
     fn with_graph<T>(&self, f: impl FnOnce(&mut Graph) -> T) -> T {
-        f(&mut self.graph.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.graph.lock())
     }
 
     fn api(&self, node: &Node) -> Api<DynamicObject> {
@@ -161,7 +162,7 @@ impl Controller {
             });
         }
         let kind = (owner.api_version.clone(), owner.kind.clone());
-        let served = self.resources.lock().unwrap_or_else(PoisonError::into_inner).get(&kind).cloned();
+        let served = self.resources.lock().get(&kind).cloned();
         let Some(ServedResource { resource, namespaced }) = served else {
             let message = format!("the kind of the owner is not served: {} {}", owner.api_version, owner.kind);
             return Err(Error::Unusable { object: describe(node), message });

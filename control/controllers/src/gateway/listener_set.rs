@@ -2,9 +2,10 @@
 //! ports it needs.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde_json::json;
 
 use super::api::{Gateway, Listener, ListenerSet};
@@ -40,7 +41,7 @@ struct Verdict {
 impl Precedence {
     /// Call it before enqueueing the Gateway or a set.
     pub(super) fn invalidate(&self, gateway: &ObjectKey) {
-        lock(&self.current).remove(gateway);
+        self.current.lock().remove(gateway);
     }
 
     /// Updates the verdicts for the Gateway of a key. Returns the sets whose verdict has changed.
@@ -50,26 +51,22 @@ impl Precedence {
             Key::ListenerSet(key) => caches.sets.get(key).map(|set| set.spec.parent_ref.key(&key.namespace)),
             _ => None,
         };
-        let Some(gateway) = gateway.filter(|it| lock(&self.current).insert(it.clone())) else { return Vec::new() };
-        let old = lock(&self.verdicts).remove(&gateway).unwrap_or_default();
+        let Some(gateway) = gateway.filter(|it| self.current.lock().insert(it.clone())) else { return Vec::new() };
+        let old = self.verdicts.lock().remove(&gateway).unwrap_or_default();
         let Some(new) = caches.own_gateway(&gateway).map(|it| verdicts(caches, &it)) else {
             self.invalidate(&gateway);
             return Vec::new();
         };
         let changed = new.iter().filter(|(set, verdict)| old.get(set) != Some(verdict));
         let changed = changed.map(|(set, _)| Key::ListenerSet(set.clone())).filter(|other| other != key).collect();
-        lock(&self.verdicts).insert(gateway, new);
+        self.verdicts.lock().insert(gateway, new);
         changed
     }
 
     fn get(&self, gateway: &Gateway, set: &ListenerSet) -> Option<Verdict> {
-        let all = lock(&self.verdicts);
+        let all = self.verdicts.lock();
         all.get(&ObjectKey::of(gateway))?.get(&ObjectKey::of(set)).filter(|it| it.version == version(set)).cloned()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn version(set: &ListenerSet) -> (Option<String>, Option<i64>) {

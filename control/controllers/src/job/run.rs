@@ -2,12 +2,12 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 
 use futures::future::{join, join_all};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use parking_lot::Mutex;
 use skep_informer::{Recorder, reference};
 use skep_reconcile::{Reconciler, Requeue};
 
@@ -61,7 +61,7 @@ impl Reconciler for Controller {
     with_keys_of!(jobs);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        let mut known = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.failures.lock();
         let Some(job) = self.jobs.get(key).filter(|job| finished(job).is_none() && !is_managed_elsewhere(job)) else {
             known.remove(key);
             return Ok(None);
@@ -94,7 +94,7 @@ impl Reconciler for Controller {
         self.jobs.update_status(&observed.job, |job| job.status = Some(plan.status.clone())).await?;
         let uid = observed.job.metadata.uid.clone();
         if let Some(failures) = plan.failures {
-            self.failures.lock().unwrap_or_else(PoisonError::into_inner).insert(key.clone(), (uid, failures));
+            self.failures.lock().insert(key.clone(), (uid, failures));
         }
         for (kind, reason, message) in &plan.events {
             self.recorder.event(*kind, reference(observed.job.as_ref()), reason, message.clone());

@@ -221,10 +221,11 @@ fn unknown_resources(groups: &APIGroupDiscoveryList) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
     use http::Method;
     use kube::client::Body;
+    use parking_lot::Mutex;
     use serde_json::json;
     use skep_informer::Informers;
     use skep_reconcile::CancellationToken;
@@ -235,7 +236,7 @@ mod tests {
     async fn objects_without_deletecollection_are_deleted_one_by_one() {
         let left = Arc::new(Mutex::new(vec!["a", "b"]));
         let api = tower::service_fn(move |request: http::Request<Body>| {
-            let (last, mut left) = (request.uri().path().rsplit('/').next().unwrap(), left.lock().unwrap());
+            let (last, mut left) = (request.uri().path().rsplit('/').next().unwrap(), left.lock());
             let (code, body) = match (request.method() == Method::DELETE, last) {
                 (true, "pods") => (405, json!({"kind": "Status", "status": "Failure", "code": 405})),
                 (true, _) => {

@@ -1,9 +1,8 @@
 //! The controller. Its keys are nodes.
 
-use std::sync::{Mutex, PoisonError};
-
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
+use parking_lot::Mutex;
 use serde_json::json;
 use skep_informer::{Index, Recorder, reference};
 use skep_reconcile::{Reconciler, Requeue};
@@ -63,7 +62,7 @@ impl Reconciler for Controller {
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(node) = self.nodes.get(key).filter(|node| pod_cidrs(node).is_empty()) else { return Ok(None) };
         let used: Vec<IpNet> = self.by_cidr.keys().iter().filter_map(|cidr| cidr.parse().ok()).collect();
-        let next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+        let next = self.next.lock();
         let from =
             |(range, next): (&PodRange, &Option<u64>)| (*range, next.unwrap_or_else(|| after_last(range, &used)));
         let ranges = self.ranges.iter().zip(next.iter()).map(from).collect();
@@ -84,7 +83,7 @@ impl Reconciler for Controller {
             "spec": {"podCIDR": cidrs.first(), "podCIDRs": cidrs},
         });
         self.nodes.merge(node, &patch).await?;
-        let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = self.next.lock();
         *next = blocks.iter().map(|(number, _)| Some(number + 1)).collect();
         Ok(())
     }

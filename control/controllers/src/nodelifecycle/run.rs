@@ -1,12 +1,13 @@
 //! The controller. Its keys are nodes.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use parking_lot::Mutex;
 use serde_json::json;
 use skep_informer::{Index, Recorder, reference};
 use skep_reconcile::{Reconciler, Requeue};
@@ -43,7 +44,7 @@ pub(crate) async fn run(context: Context, settings: NodeHealth) {
     let health_data = Arc::clone(&controller.health_data);
     controller.leases.informer().on_change(move |change| {
         let Some(lease) = change.new.as_deref().filter(|lease| namespace(*lease) == LEASES) else { return };
-        if let Some(last) = health_data.lock().unwrap_or_else(PoisonError::into_inner).get_mut(name(lease))
+        if let Some(last) = health_data.lock().get_mut(name(lease))
             && last.lease != lease.metadata.resource_version
         {
             (last.lease, last.at) = (lease.metadata.resource_version.clone(), Instant::now());
@@ -83,7 +84,7 @@ impl Reconciler for Controller {
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(node) = self.nodes.get(key) else {
-            self.health_data.lock().unwrap_or_else(PoisonError::into_inner).remove(&key.name);
+            self.health_data.lock().remove(&key.name);
             return Ok(None);
         };
         let mut silent = self.silence(&node, &key.name);
@@ -164,9 +165,7 @@ impl Controller {
             Pace::Withdrawn => false,
             _ if plan::has_eviction_taint(node) => true,
             Pace::Halted => false,
-            Pace::Every(interval) => {
-                self.turns.lock().unwrap_or_else(PoisonError::into_inner).take(&zone, name, interval, Instant::now())
-            }
+            Pace::Every(interval) => self.turns.lock().take(&zone, name, interval, Instant::now()),
         }
     }
 
@@ -177,7 +176,7 @@ impl Controller {
         let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
         let ready = conditions.clone().find(|condition| condition.type_ == "Ready");
         let heartbeat = ready.and_then(|ready| ready.last_heartbeat_time.clone());
-        let mut health_data = self.health_data.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut health_data = self.health_data.lock();
         let last = health_data.entry(name.to_owned()).or_insert_with(|| HealthData {
             lease: lease.clone(),
             heartbeat: heartbeat.clone(),

@@ -1,12 +1,13 @@
 //! The controller. Its keys are HorizontalPodAutoscalers.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 use skep_informer::{Recorder, reference};
 use skep_reconcile::{Reconciler, Requeue};
 use skep_registry::LabelSelector;
@@ -80,11 +81,13 @@ impl Reconciler for Controller {
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(autoscaler) = self.autoscalers.get(key) else {
-            self.memory().remove(key);
+            self.memory.lock().remove(key);
             return Ok(None);
         };
-        if self.memory().get(key).is_none_or(|memory| memory.uid != autoscaler.metadata.uid) {
-            self.memory().insert(key.clone(), Memory { uid: autoscaler.metadata.uid.clone(), ..Memory::default() });
+        if self.memory.lock().get(key).is_none_or(|memory| memory.uid != autoscaler.metadata.uid) {
+            self.memory
+                .lock()
+                .insert(key.clone(), Memory { uid: autoscaler.metadata.uid.clone(), ..Memory::default() });
         }
         let scale = self.scale(&autoscaler).await.map_err(|error| error.to_string());
         let current = scale.as_ref().ok().and_then(|scale| scale.spec.as_ref()?.replicas).unwrap_or(0);
@@ -92,7 +95,7 @@ impl Reconciler for Controller {
             Ok(scale) if plan::needs_metrics(&autoscaler, current) => Some(self.measure(key, &autoscaler, scale).await),
             _ => None,
         };
-        let history = self.memory().entry(key.clone()).or_default().history.clone();
+        let history = self.memory.lock().entry(key.clone()).or_default().history.clone();
         Ok(Some(Observed { autoscaler, scale, measured, history, now: now() }))
     }
 
@@ -122,7 +125,7 @@ impl Reconciler for Controller {
     ) -> Result<Requeue, Error> {
         let written = applied.as_ref().copied().map_err(Error::answer);
         let Plan { status, history, events, .. } = plan.concluded(written, observed.now);
-        if let Some(memory) = self.memory().get_mut(key) {
+        if let Some(memory) = self.memory.lock().get_mut(key) {
             memory.history = history;
         }
         for (kind, reason, message) in events {
@@ -134,10 +137,6 @@ impl Reconciler for Controller {
 }
 
 impl Controller {
-    fn memory(&self) -> MutexGuard<'_, HashMap<ObjectKey, Memory>> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn scale(&self, autoscaler: &HorizontalPodAutoscaler) -> Result<Scale, ScaleError> {
         let target = &autoscaler.spec.scale_target_ref;
         let resource = self.resources.find(target.api_version.as_deref().unwrap_or_default(), &target.kind).await?;
@@ -177,7 +176,7 @@ impl Controller {
 
     /// Records an autoscaler's selector, and finds other autoscalers that select any of its pods.
     fn others(&self, key: &ObjectKey, selector: &LabelSelector, pods: &[Arc<Pod>]) -> Vec<String> {
-        let mut memory = self.memory();
+        let mut memory = self.memory.lock();
         memory.entry(key.clone()).or_default().selector = Some(selector.clone());
         let mut others: Vec<String> = memory
             .iter()

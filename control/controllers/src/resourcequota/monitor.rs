@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::ResourceQuota;
 use kube::api::{DynamicObject, ListParams};
 use kube::core::{ApiResource, PartialObjectMeta};
 use kube::{Api, Client};
+use parking_lot::Mutex;
 use skep_admission::quota::{GroupResource, count_name};
 use skep_informer::WatchEvent;
 use skep_reconcile::{CancellationToken, WorkQueue};
@@ -46,7 +47,7 @@ impl QuotaMonitor {
         namespace: &str,
         name: &str,
     ) -> kube::Result<Option<(Arc<ApiResource>, i64)>> {
-        let found = self.known.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned();
+        let found = self.known.lock().get(name).cloned();
         let Some(resource) = found else {
             self.wanted.notify_one();
             return Ok(None);
@@ -76,7 +77,7 @@ impl QuotaMonitor {
                     let named: HashMap<_, _> = named.collect();
                     // Before the watches start, because a quota that they enqueue needs the
                     // resource.
-                    self.known.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&named);
+                    self.known.lock().clone_from(&named);
                     let counted = self.quotas.all();
                     let counted = counted.iter().flat_map(|quota| plan::monitored_names(quota));
                     watches.sync(counted.filter(|name| named.contains_key(name)), |name| {

@@ -1,7 +1,6 @@
 //! Asks all nodes about the Services that may be idle, in one request for each node and round.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
@@ -9,6 +8,7 @@ use http_body_util::{BodyExt as _, Limited};
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::client::Body;
+use parking_lot::Mutex;
 use skep_balancing::sleep::{ACTIVITY_PATH, ACTIVITY_SERVICES_MAX, Activity, Phase, Sleep};
 use skep_fair::FairQueue;
 use skep_reconcile::WorkQueue;
@@ -44,7 +44,7 @@ struct State {
 impl Poller {
     /// The workload is queued when the answer is there.
     pub(super) fn ask(&self, key: &ObjectKey, question: Question) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.questions.insert(key.clone(), question).is_none() {
             state.order.push(&key.namespace, key.clone());
         }
@@ -53,12 +53,12 @@ impl Poller {
 
     /// Drops an answer to another question.
     pub(super) fn take(&self, key: &ObjectKey, question: &Question) -> Option<Answer> {
-        self.state().answers.remove(key).filter(|(asked, _)| asked == question).map(|(_, answer)| answer)
+        self.state.lock().answers.remove(key).filter(|(asked, _)| asked == question).map(|(_, answer)| answer)
     }
 
     /// The workloads that have an answer, also deleted ones.
     pub(super) fn keys(&self) -> Vec<ObjectKey> {
-        self.state().answers.keys().cloned().collect()
+        self.state.lock().answers.keys().cloned().collect()
     }
 
     /// Never returns.
@@ -71,7 +71,7 @@ impl Poller {
             }
             let answers = ask_all(client, nodes.keys(), &questions).await;
             for (key, answer) in keys.into_iter().zip(questions.into_iter().zip(answers)) {
-                self.state().answers.insert(key.clone(), answer);
+                self.state.lock().answers.insert(key.clone(), answer);
                 queue.add(key, "Node");
             }
             sleep(began.elapsed().max(PAUSE_MIN)).await;
@@ -79,7 +79,7 @@ impl Poller {
     }
 
     fn next_round(&self) -> (Vec<ObjectKey>, Vec<Question>) {
-        let (mut state, mut len) = (self.state(), 0);
+        let (mut state, mut len) = (self.state.lock(), 0);
         let next = || {
             let (turn, key) = (len + WORKLOAD_SERVICES_MAX <= ACTIVITY_SERVICES_MAX).then(|| state.order.pop())??;
             let question = state.questions.remove(&key).unwrap_or_default();
@@ -88,10 +88,6 @@ impl Poller {
             Some((key, question))
         };
         std::iter::from_fn(next).unzip()
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

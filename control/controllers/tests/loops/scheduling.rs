@@ -1,7 +1,7 @@
 //! The scheduler's loop: profiles, extenders, plugins of the binding cycle, and crashes.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::Json;
 use axum::routing::post;
@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{Binding, ConfigMap, Pod};
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 use kube::api::{DeleteParams, ListParams, PostParams};
 use kube::{Api, Client, ResourceExt};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_codec::from_value;
 use skep_scheduler::{Attempt, Config, CycleState, NodeInfo, Options, Plugin, PodInfo, Point, Registration};
@@ -93,8 +94,8 @@ async fn serve_extender(client: Arc<Mutex<Option<Client>>>) -> (String, Arc<Mute
     };
     let names = Arc::clone(&bound);
     let bind = move |Json(args): Json<Value>| async move {
-        let (api, name) = (pods(client.lock().unwrap().as_ref().unwrap()), args["PodName"].as_str().unwrap());
-        names.lock().unwrap().push(name.to_owned());
+        let (api, name) = (pods(client.lock().as_ref().unwrap()), args["PodName"].as_str().unwrap());
+        names.lock().push(name.to_owned());
         let binding = json!({"metadata": {"name": name, "uid": args["PodUID"]}, "target": {"name": args["Node"]}});
         let binding: Binding = from_value(binding).unwrap();
         api.create_subresource::<_, Value>("binding", name, &PostParams::default(), &binding).await.unwrap();
@@ -125,7 +126,7 @@ async fn an_extender_filters_scores_chooses_victims_and_binds() {
     ]);
     let cluster = two_nodes(options(json!({"extenders": extenders}))).await;
     let client = cluster.client();
-    *for_extender.lock().unwrap() = Some(client.clone());
+    *for_extender.lock() = Some(client.clone());
     assert_eq!(schedule(&client, "one", json!({"containers": asking("4")})).await, "other");
     assert_eq!(schedule(&client, "two", json!({"containers": asking("1")})).await, "other", "though it is fuller");
     for name in ["only-small", "three"] {
@@ -135,7 +136,7 @@ async fn an_extender_filters_scores_chooses_victims_and_binds() {
     // Without the extender, one victim on the other node would be enough.
     let urgent = json!({"containers": asking("7"), "priorityClassName": "high"});
     assert_eq!(schedule(&client, "urgent", urgent).await, "small");
-    assert_eq!(*bound.lock().unwrap(), ["one", "two", "only-small", "three", "urgent"]);
+    assert_eq!(*bound.lock(), ["one", "two", "only-small", "three", "urgent"]);
     create(&client, "only-nowhere", json!({})).await;
     waits(&client, "only-nowhere", "0/2 nodes are available: 2 not that one.").await;
     let managed = json!([{"name": "c", "image": "i", "resources": {"limits": {"example.com/x": "1"}}}]);
@@ -152,11 +153,11 @@ struct Doorman(skep_informer::Informer<ConfigMap>);
 
 impl Doorman {
     fn note(point: &str, pod: &PodInfo) {
-        CALLS.lock().unwrap().push(format!("{point} {}", pod.pod.name_any()));
+        CALLS.lock().push(format!("{point} {}", pod.pod.name_any()));
     }
 
     fn calls(pod: &str) -> String {
-        let calls = CALLS.lock().unwrap();
+        let calls = CALLS.lock();
         calls.iter().filter_map(|call| call.strip_suffix(pod)).collect()
     }
 }

@@ -1,12 +1,13 @@
 //! The nodes' flow events and byte counters, shared by all viewers of the map.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
 use http::Request;
 use kube::Client;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -60,7 +61,7 @@ impl FlowCollector {
 
     /// The traffic, for a user who may get `nodes/proxy`.
     pub(crate) fn watch(&self) -> Arc<Traffic> {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if let Some(traffic) = current.upgrade() {
             return traffic;
         }
@@ -80,13 +81,9 @@ impl FlowCollector {
 impl Traffic {
     /// A snapshot of the traffic so far.
     pub(crate) fn seen(&self) -> MutexGuard<'_, Seen> {
-        let mut seen = self.lock();
+        let mut seen = self.seen.lock();
         seen.graph.expire(Instant::now());
         seen
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -109,7 +106,7 @@ async fn follow_all(client: Client, traffic: Weak<Traffic>) {
                     let is_there = names.contains(name);
                     if !is_there {
                         task.abort();
-                        traffic.lock().graph.measure(name, [&[], &[]], MEASURE, Instant::now());
+                        traffic.seen.lock().graph.measure(name, [&[], &[]], MEASURE, Instant::now());
                     }
                     is_there
                 });
@@ -121,7 +118,7 @@ async fn follow_all(client: Client, traffic: Weak<Traffic>) {
                     };
                     followed.entry(name.clone()).or_insert_with(begin);
                 }
-                let mut seen = traffic.lock();
+                let mut seen = traffic.seen.lock();
                 seen.problems.retain(|name, _| followed.contains_key(name));
                 seen.nodes = nodes;
             }
@@ -146,7 +143,7 @@ async fn follow(client: Client, node: String, traffic: Weak<Traffic>) {
             },
         };
         let Some(traffic) = traffic.upgrade() else { return };
-        traffic.lock().problems.insert(node.clone(), why);
+        traffic.seen.lock().problems.insert(node.clone(), why);
         drop(traffic);
         tokio::time::sleep(RETRY).await;
     }
@@ -159,7 +156,7 @@ async fn measure(client: Client, node: String, traffic: Weak<Traffic>) {
         let after = tokio::time::timeout(REFRESH, read_pairs(&client, &node)).await.ok().flatten();
         let readings = before.as_deref().zip(after.as_deref()).unwrap_or_default();
         let Some(traffic) = traffic.upgrade() else { return };
-        traffic.lock().graph.measure(&node, readings.into(), read_at.elapsed(), Instant::now());
+        traffic.seen.lock().graph.measure(&node, readings.into(), read_at.elapsed(), Instant::now());
         drop(traffic);
         (before, read_at) = (after, Instant::now());
         tokio::time::sleep(MEASURE).await;
@@ -182,7 +179,7 @@ async fn read(lines: impl AsyncBufRead, node: &str, traffic: &Weak<Traffic>) {
             return;
         }
         let Some(traffic) = traffic.upgrade() else { return };
-        let mut seen = traffic.lock();
+        let mut seen = traffic.seen.lock();
         let Seen { graph, problems, nodes } = &mut *seen;
         problems.remove(node);
         // A newer node may report events that this version does not know.

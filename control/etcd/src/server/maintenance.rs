@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
+use parking_lot::Mutex;
 use skep_store::{Position, Record, ReplicaStatus, StoreError};
 use tokio::io::AsyncReadExt;
 use tonic::{Request, Response, Status};
@@ -151,7 +152,7 @@ impl Frontend {
         let result = Arc::new(Mutex::new(Some(start)));
         let shared = Arc::clone(&result);
         let header = self.store.scan(Box::new(move |at, record| {
-            let mut result = shared.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut result = shared.lock();
             match result.as_mut().filter(|_| at.revision <= last) {
                 Some(result) => visit(result, at, &record),
                 None => return ControlFlow::Break(()),
@@ -159,7 +160,7 @@ impl Frontend {
             ControlFlow::Continue(())
         }));
         let compacted = header.await.map_err(|error| error_status(&error))?.compact_revision;
-        let result = result.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let result = result.lock().take();
         Ok((result.ok_or_else(|| Status::internal("the store scan returned no result"))?, compacted))
     }
 }

@@ -3,9 +3,10 @@ use std::io::Write;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
@@ -60,7 +61,7 @@ impl Served {
         let (tls, stopped) = (mutual_tls(dir.path()), stop.clone());
         tokio::spawn(async move { server.serve(listener, tls, stopped).await });
         // The path tells `etcdctl` below where the certificates are.
-        CERTIFICATES.lock().unwrap().insert(port, dir.path().to_owned());
+        CERTIFICATES.lock().insert(port, dir.path().to_owned());
         Served { store, endpoint, secure: format!("https://localhost:{port}"), stop, _dir: dir }
     }
 }
@@ -102,7 +103,7 @@ pub(crate) fn etcdctl(endpoint: &str, args: &[&str]) -> Command {
     // etcdctl versions that also speak v2 take the API version from the environment.
     command.env("ETCDCTL_API", "3").args(["--endpoints", endpoint]).args(args);
     let port = endpoint.strip_prefix("https://localhost:").and_then(|port| port.parse().ok());
-    if let Some(dir) = port.and_then(|port| CERTIFICATES.lock().unwrap().get(&port).cloned()) {
+    if let Some(dir) = port.and_then(|port| CERTIFICATES.lock().get(&port).cloned()) {
         for (flag, name) in [("--cacert", "ca.crt"), ("--cert", "tls.crt"), ("--key", "tls.key")] {
             command.arg(flag).arg(dir.join(name));
         }

@@ -1,11 +1,12 @@
 //! Multi-member clusters: any member serves requests, and the loss of one is tolerated.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures::future::try_join_all;
+use parking_lot::Mutex;
 use skep_raft::{NodeId, Store, Tls, Transport};
 use skep_store::{Compare, CompareOp, CompareTarget, Op, Revision, Storage, StoreError, Txn};
 use tokio::task::JoinHandle;
@@ -70,7 +71,7 @@ impl Load {
             let (stop, acks) = (stop.clone(), acks.clone());
             let writing = async move {
                 let report = |ack| {
-                    acks.lock().unwrap().push(ack);
+                    acks.lock().push(ack);
                     !stop.load(Ordering::Relaxed)
                 };
                 write_numbers(&store, &name, 64, report).await;
@@ -92,7 +93,7 @@ impl Load {
     async fn progress(&self, fleet: &Fleet) {
         let count = |id: &NodeId| {
             let writer = format!("{id}/");
-            let acks = self.acks.lock().unwrap();
+            let acks = self.acks.lock();
             acks.iter().filter(|ack| ack.key.split_once(':').unwrap().1.starts_with(&writer)).count()
         };
         let before: BTreeMap<NodeId, usize> = self.writers.keys().map(|id| (*id, count(id))).collect();
@@ -103,7 +104,7 @@ impl Load {
     async fn finish(self) -> Vec<Ack> {
         self.stop.store(true, Ordering::Relaxed);
         try_join_all(self.writers.into_values()).await.unwrap();
-        std::mem::take(&mut *self.acks.lock().unwrap())
+        std::mem::take(&mut *self.acks.lock())
     }
 }
 

@@ -5,10 +5,11 @@ mod extended;
 mod ledger;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use futures::future::BoxFuture;
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
+use parking_lot::Mutex;
 use skep_dra::{Allocator, Error};
 use skep_kubernetes::nodeaffinity::selector_matches;
 use skep_kubernetes::resourceclaim::{
@@ -124,7 +125,7 @@ impl DynamicResources {
         if provided.is_empty() {
             return Ok(Arc::clone(&claims.allocator));
         }
-        let mut known = claims.extended.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = claims.extended.lock();
         if let Some(allocator) = known.get(&provided) {
             return Ok(Arc::clone(allocator));
         }

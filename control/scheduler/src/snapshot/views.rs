@@ -6,7 +6,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use super::{PodQuery, Snapshot};
 use crate::node_info::{NodeId, NodeInfo};
@@ -34,7 +36,7 @@ impl<K, V> Default for Memo<K, V> {
 impl<K: Clone + Hash + Eq, V: Clone + Default> Memo<K, V> {
     /// The view of a key, after `update` has run on it if it is not current.
     fn get(&self, key: &K, is_current: impl FnOnce(&V) -> bool, update: impl FnOnce(&mut V)) -> Arc<V> {
-        let mut views = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut views = self.0.lock();
         if let Some(view) = views.get_mut(key) {
             if !is_current(view) {
                 update(Arc::make_mut(view));

@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use parking_lot::Mutex;
 use rcgen::KeyPair;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -110,7 +111,7 @@ impl Pki {
             }
             None => KeyPair::generate(),
         };
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(opened) = state.opened.get(&ca) {
             return Ok(Arc::clone(opened));
         }
@@ -129,7 +130,7 @@ impl Pki {
     /// The keys of service account tokens, PKCS#8 in PEM, the signing one first. The first use
     /// creates `sa.key`.
     pub(crate) fn token_keys(&self) -> Result<String> {
-        let (state, path) = (self.lock(), self.dir.join(TOKEN_KEY_FILE));
+        let (state, path) = (self.state.lock(), self.dir.join(TOKEN_KEY_FILE));
         if !path.exists() {
             write_private(&path, &new_token_key()?)?;
         }
@@ -138,13 +139,13 @@ impl Pki {
 
     /// Reads the files that exist, all from the same phase.
     pub(crate) fn read(&self, names: impl Iterator<Item = String>) -> Result<Files> {
-        let _state = self.lock();
+        let _state = self.state.lock();
         read_files(&self.dir, names)
     }
 
     /// The latest rotation that this server took part in.
     pub(crate) fn version(&self) -> Option<Version> {
-        self.lock().rotation.version
+        self.state.lock().rotation.version
     }
 
     /// Generates the successors of all keys, for the rotation `id`. Nothing is written.
@@ -158,14 +159,14 @@ impl Pki {
 
     /// The new keys of the rotation in progress.
     pub(crate) fn new_keys(&self) -> Files {
-        self.lock().rotation.new.clone()
+        self.state.lock().rotation.new.clone()
     }
 
     /// Enters the first phase of a rotation, with the result of [`Pki::successors`].
     pub(crate) fn begin(&self, id: i64, new: Files) -> Result<()> {
         let known: Vec<String> = Ca::ALL.into_iter().flat_map(Ca::files).chain([TOKEN_KEY_FILE.to_owned()]).collect();
         ensure!(new.keys().all(|name| known.contains(name)), "the new keys include a file unknown to this version");
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let old = Ca::ALL.into_iter().map(Ca::certificate_file).chain([TOKEN_KEY_FILE.to_owned()]);
         let old = read_files(&self.dir, old.filter(|name| new.contains_key(name)))?;
         self.commit(&mut state, Rotation { version: Some(Version { id, phase: Phase::Trust }), old, new })
@@ -173,7 +174,7 @@ impl Pki {
 
     /// Enters the later phases of the rotation in progress, up to `phase`. It never goes back.
     pub(crate) fn advance(&self, phase: Phase) -> Result<()> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let current = state.rotation.version.context("no rotation in progress")?;
         // Repeated in case the last attempt failed halfway.
         let rotation = state.rotation.clone();
@@ -209,10 +210,6 @@ impl Pki {
             authority.reload(&self.dir, *ca, state.rotation.other(&ca.certificate_file()))?;
         }
         Ok(())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,9 +2,10 @@
 //! certificates.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
 use rustls::crypto::ring::default_provider;
@@ -128,7 +129,7 @@ impl RenewableCertificate {
     }
 
     fn current(&self) -> Arc<CertifiedKey> {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if OffsetDateTime::now_utc() >= current.renew_at || !Arc::ptr_eq(&current.signer, &self.authority.keys()) {
             match renewed(&self.authority, &*self.issue, self.lifetime) {
                 Ok(next) => *current = next,

@@ -1,5 +1,6 @@
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use super::*;
 
@@ -34,13 +35,13 @@ impl crate::ReconcileError for Scripted {
 impl Script {
     fn with(answers: &[(u32, Vec<Answer>)]) -> Arc<Self> {
         let script = Self::default();
-        *script.answers.lock().unwrap() = answers.iter().cloned().collect();
-        *script.began.lock().unwrap() = Some(Instant::now());
+        *script.answers.lock() = answers.iter().cloned().collect();
+        *script.began.lock() = Some(Instant::now());
         Arc::new(script)
     }
 
     fn times(&self, key: u32) -> Vec<u64> {
-        let seen = self.seen.lock().unwrap();
+        let seen = self.seen.lock();
         seen.get(&key)
             .map(|times| times.iter().map(|t| u64::try_from(t.as_millis()).unwrap()).collect())
             .unwrap_or_default()
@@ -57,7 +58,7 @@ impl Reconciler for Script {
     type Error = Scripted;
 
     fn keys(&self) -> Vec<u32> {
-        self.answers.lock().unwrap().keys().copied().collect()
+        self.answers.lock().keys().copied().collect()
     }
 
     fn regarding(&self, key: &u32) -> Option<ObjectReference> {
@@ -65,9 +66,9 @@ impl Reconciler for Script {
     }
 
     async fn observe(&self, key: &u32) -> Result<Option<Answer>, Scripted> {
-        let at = self.began.lock().unwrap().unwrap().elapsed();
-        self.seen.lock().unwrap().entry(*key).or_default().push(at);
-        let mut answers = self.answers.lock().unwrap();
+        let at = self.began.lock().unwrap().elapsed();
+        self.seen.lock().entry(*key).or_default().push(at);
+        let mut answers = self.answers.lock();
         let script = answers.entry(*key).or_default();
         Ok((!script.is_empty()).then(|| script.remove(0)))
     }
@@ -83,12 +84,12 @@ impl Reconciler for Script {
             Answer::Panic => panic!("scripted"),
             Answer::Take(time) => {
                 {
-                    let mut in_flight = self.in_flight.lock().unwrap();
+                    let mut in_flight = self.in_flight.lock();
                     in_flight.0 += 1;
                     in_flight.1 = in_flight.1.max(in_flight.0);
                 }
                 tokio::time::sleep(*time).await;
-                self.in_flight.lock().unwrap().0 -= 1;
+                self.in_flight.lock().0 -= 1;
                 Ok(Requeue::No)
             }
         }
@@ -111,7 +112,7 @@ async fn play(script: &Arc<Script>, options: Options, time: Duration, then: impl
     let stop = CancellationToken::new();
     let events = Arc::clone(script);
     let on_failing = move |object: ObjectReference, message| {
-        events.events.lock().unwrap().push(format!("{}: {message}", object.name.unwrap()));
+        events.events.lock().push(format!("{}: {message}", object.name.unwrap()));
     };
     let task = tokio::spawn(run(Arc::clone(script), queue.clone(), options, on_failing, stop.clone()));
     then(&queue).await;
@@ -150,7 +151,7 @@ async fn workers_are_bounded_and_a_key_never_runs_concurrently() {
         (0..6).for_each(|key| queue.add(key, "test"));
     })
     .await;
-    assert_eq!(script.in_flight.lock().unwrap().1, 3);
+    assert_eq!(script.in_flight.lock().1, 3);
     for key in 0..6 {
         let times = script.times(key);
         assert!(times.windows(2).all(|pair| pair[1] - pair[0] >= 1000), "key {key} at {times:?}");
@@ -207,7 +208,7 @@ async fn a_key_that_panics_is_set_aside_and_others_are_served() {
     .await;
     assert_eq!(script.times(1), [0, 10_000]);
     assert_eq!(script.times(2)[..2], [0, 1000]);
-    assert_eq!(*script.events.lock().unwrap(), ["1: The script controller failed and will retry: panicked: scripted"]);
+    assert_eq!(*script.events.lock(), ["1: The script controller failed and will retry: panicked: scripted"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -215,5 +216,5 @@ async fn errors_are_reported_from_the_limit_on() {
     let failing = |times: u32| vec![Answer::Fail; times as usize];
     let script = Script::with(&[(1, failing(FAILURES_MAX - 1)), (2, failing(FAILURES_MAX))]);
     play(&script, Options::default(), Duration::from_secs(60), async |_| {}).await;
-    assert_eq!(*script.events.lock().unwrap(), ["2: The script controller failed and will retry: scripted"]);
+    assert_eq!(*script.events.lock(), ["2: The script controller failed and will retry: scripted"]);
 }

@@ -4,7 +4,6 @@ mod transaction;
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::PoisonError;
 use std::time::Instant;
 
 use skep_abi::{Endpoint, Ip, NAME_POLICY, Name, NameKey, PolicyEpoch};
@@ -26,7 +25,7 @@ impl Datapath {
     pub fn apply_policy(&self, delta: &PolicyDelta, state: &PolicyState) -> Result<Applied, Error> {
         let start = Instant::now();
         let plan = PolicyPlan::of_delta(delta);
-        let _writer = self.policy_writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writer = self.policy_writer.lock();
         while !self.write_policy(&plan, state)? {}
         Ok(Applied { ops: plan.ops(), rows: plan.rows.len(), frontends: 0, took: start.elapsed() })
     }
@@ -37,7 +36,7 @@ impl Datapath {
     /// As for [`Datapath::apply_policy`].
     pub fn sync_policy(&self, state: &PolicyState) -> Result<Applied, Error> {
         let start = Instant::now();
-        let _writer = self.policy_writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writer = self.policy_writer.lock();
         let plan = loop {
             let plan = PolicyPlan::of_state(state, &self.inspect().policy_dump()?);
             if self.write_policy(&plan, state)? {

@@ -1,9 +1,10 @@
 //! The flow events that the daemon reports instead of a program: those of waiting packets.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_abi::{
     Be16, FLOW_DROPPED, FlowEvent, FlowWatch, Metric, RECENT, RECENT_PER_MINUTE_MAX, Recent, RecentKey, WATCHES_MAX,
 };
@@ -49,7 +50,7 @@ pub(crate) struct Reported {
 
 impl Reports {
     pub(crate) fn lock(&self) -> MutexGuard<'_, Reported> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -5,9 +5,9 @@
 
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use rtnetlink::packet_core::NLM_F_CREATE;
 use rtnetlink::packet_route::RouteNetlinkMessage::{
     DelTrafficFilter, GetTrafficFilter, NewQueueDiscipline, NewTrafficFilter,
@@ -69,7 +69,7 @@ impl Clsact {
         let mut request = message(ifindex, TcHandle::CLSACT);
         request.header.handle = TcHandle { minor: 0, ..TcHandle::CLSACT };
         request.attributes.push(TcAttribute::Kind("clsact".to_owned()));
-        self.netlink().call(NewQueueDiscipline(request), NLM_F_CREATE).map(drop)
+        self.0.lock().call(NewQueueDiscipline(request), NLM_F_CREATE).map(drop)
     }
 
     /// Adds a filter, or replaces its program atomically.
@@ -78,12 +78,12 @@ impl Clsact {
         let options = [program, TcFilterBpfOption::Flags(TcBpfFlags::DirectAction)].map(TcOption::Bpf);
         let mut request = filter.request();
         request.attributes.push(TcAttribute::Options(options.into()));
-        self.netlink().call(NewTrafficFilter(request), NLM_F_CREATE).map(drop)
+        self.0.lock().call(NewTrafficFilter(request), NLM_F_CREATE).map(drop)
     }
 
     /// Removes a filter, if it still exists. The qdisc stays, because others may use it.
     pub(crate) fn detach(&self, filter: Filter) -> io::Result<()> {
-        let delete = || self.netlink().call(DelTrafficFilter(filter.request()), 0);
+        let delete = || self.0.lock().call(DelTrafficFilter(filter.request()), 0);
         match self.has(filter).and_then(|has| has.then(delete).transpose()) {
             Err(error) if !matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOENT)) => Err(error),
             _ => Ok(()),
@@ -97,16 +97,12 @@ impl Clsact {
     /// Ids of the programs of an interface's filters, in execution order.
     pub(crate) fn programs(&self, ifindex: u32, is_ingress: bool) -> io::Result<Vec<u32>> {
         let mut ids = Vec::new();
-        self.netlink().dump(GetTrafficFilter(message(ifindex, parent(is_ingress))), |reply| {
+        self.0.lock().dump(GetTrafficFilter(message(ifindex, parent(is_ingress))), |reply| {
             if let NewTrafficFilter(filter) = reply {
                 ids.extend(filter.attributes.iter().find_map(program_id));
             }
         })?;
         Ok(ids)
-    }
-
-    fn netlink(&self) -> MutexGuard<'_, Netlink> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 
 use aya::programs::{Program, ProgramError};
 use aya::{Ebpf, EbpfError, EbpfLoader};
 use flate2::bufread::DeflateDecoder;
+use parking_lot::Mutex;
 use skep_abi::{MAPS, MapKind};
 
 use crate::Error;
@@ -68,7 +69,7 @@ impl Programs {
             Ok(fd) => Ok((name.to_owned(), fd)),
             Err(source) => Err(Error::Program { program: name.to_owned(), source: Box::new(source) }),
         };
-        let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let next = || queue.lock().pop();
         let work = || std::iter::from_fn(next).map(load).collect::<Result<Vec<_>, _>>();
         // The verifier takes most of the time, and runs in parallel.
         let (own, others) = std::thread::scope(|scope| {
@@ -131,7 +132,7 @@ fn open_object(elf: &[u8], pins: &Pins, reads_kernel: bool) -> Result<Ebpf, Ebpf
         loader.btf(None);
         Mutex::new(loader)
     });
-    let mut loader = LOADER.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut loader = LOADER.lock();
     for spec in &MAPS {
         loader.map_pin_path(spec.name, pins.map(spec));
     }

@@ -75,7 +75,7 @@ async fn pods() {
     let (a, a_ip) = node::sandbox(&place, &client, "a").await;
     let (b, b_ip) = node::sandbox(&place, &client, "b").await;
     assert_eq!((a_ip.as_str(), b_ip.as_str()), ("10.99.0.1", "10.99.0.2"));
-    assert_eq!(*daemon.recorder.log.lock().unwrap(), ["attached 10.99.0.1", "attached 10.99.0.2"]);
+    assert_eq!(*daemon.recorder.log.lock(), ["attached 10.99.0.1", "attached 10.99.0.2"]);
     let server = "echo from-a > /index.html; exec httpd -f -p 8080 -h /";
     node::container(&place, &client, (&a, "a"), &["sh", "-c", server]).await;
     let in_b = node::container(&place, &client, (&b, "b"), &["sleep", "1000000"]).await;
@@ -94,7 +94,7 @@ async fn pods() {
     attachments.sort_by(|a, b| a.pod_name.cmp(&b.pod_name));
     let translations: Vec<_> = attachments.iter().map(|one| one.translation).collect();
     assert_eq!(translations, [None, Some(skep_netmodel::ServiceTranslation::Packet)]);
-    assert_eq!(daemon.recorder.log.lock().unwrap().len(), 2);
+    assert_eq!(daemon.recorder.log.lock().len(), 2);
     traffic(&client, &in_b, &fetch, &a_ip).await;
 
     node::remove_sandbox(&client, &a).await;

@@ -1,8 +1,9 @@
 //! A node without a cluster: a network namespace, a containerd, and the network under test.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use skep_cni::{Attachment, CniService, Endpoints, Install, Network, Options};
 use skep_cri::{Client, Containerd, v1};
 use tokio::net::UnixListener;
@@ -20,12 +21,12 @@ pub(crate) struct Recorder {
 
 impl Endpoints for Recorder {
     fn attached(&self, attachment: &Attachment) -> anyhow::Result<()> {
-        self.log.lock().unwrap().push(format!("attached {}", attachment.addresses[0]));
+        self.log.lock().push(format!("attached {}", attachment.addresses[0]));
         Ok(())
     }
 
     fn detached(&self, attachment: &Attachment) -> anyhow::Result<()> {
-        self.log.lock().unwrap().push(format!("detached {}", attachment.addresses[0]));
+        self.log.lock().push(format!("detached {}", attachment.addresses[0]));
         Ok(())
     }
 }

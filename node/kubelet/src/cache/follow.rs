@@ -31,7 +31,7 @@ pub(super) async fn run(cache: Cache, key: Key) {
         let had_failed = std::mem::replace(&mut has_failed, followed.is_err());
         if let Err(error) = followed {
             tracing::debug!(?key, error = crate::chain(error), "failed to watch an object; retrying");
-            cache.store().set_stale(&key);
+            cache.store.lock().set_stale(&key);
             // During an outage, the node's Lease is retried often, and hundreds of watches rarely.
             let is_back = async { while had_failed && online.changed().await.is_ok() && !cache.is_online() {} };
             let _either = timeout(POLL_INTERVAL, is_back).await;
@@ -57,17 +57,17 @@ async fn list_and_watch(cache: &Cache, key: &Key) -> Result<()> {
         let (version, is_immutable) = list(cache, key, &uri).await?;
         if is_immutable {
             drop(turn);
-            cache.store().set_polled(key, false);
+            cache.store.lock().set_polled(key, false);
             // It can still be deleted and created again.
             sleep(Duration::from_secs(seconds)).await;
             return Ok(());
         }
-        cache.store().set_polled(key, true);
+        cache.store.lock().set_polled(key, true);
         if let Ok(permit) = timeout(POLL_INTERVAL, &mut turn).await {
             break (version, permit);
         }
     };
-    cache.store().set_polled(key, false);
+    cache.store.lock().set_polled(key, false);
     let request = Request::get(format!("{uri}&watch=true&resourceVersion={version}&timeoutSeconds={seconds}"));
     let watch = async {
         let mut events = pin!(cache.client.request_events(request.body(Vec::new())?).await?);
@@ -78,7 +78,7 @@ async fn list_and_watch(cache: &Cache, key: &Key) -> Result<()> {
                 WatchEvent::Bookmark(_) => continue,
                 WatchEvent::Error(status) => bail!("{}", status.message),
             });
-            cache.store().put(key, &json);
+            cache.store.lock().put(key, &json);
         }
         Ok(())
     };
@@ -91,7 +91,7 @@ async fn list(cache: &Cache, key: &Key, uri: &str) -> Result<(String, bool)> {
     let mut list: Value = timeout(LIST_TIMEOUT, cache.client.request(Request::get(uri).body(Vec::new())?)).await??;
     let is_immutable = list["items"][0]["immutable"] == true;
     let json = encode(list.pointer_mut("/items/0").map(Value::take).unwrap_or_default());
-    cache.store().put(key, &json);
+    cache.store.lock().put(key, &json);
     Ok((list["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned(), is_immutable))
 }
 

@@ -46,9 +46,9 @@ async fn only_a_new_pod_or_a_failed_watch_causes_a_request() {
     for (is_stale, from, count) in
         [(false, "api", 1), (false, "cache", 1), (true, "api", 2), (true, "cache", 3), (true, "cache", 3)]
     {
-        cache.store().put(&key, CACHED);
+        cache.store.lock().put(&key, CACHED);
         if is_stale {
-            cache.store().set_stale(&key);
+            cache.store.lock().set_stale(&key);
         }
         assert_eq!((source(&cache, &pod).await, requests.load(Ordering::Relaxed)), (from.into(), count));
     }
@@ -59,7 +59,7 @@ async fn only_a_new_pod_or_a_failed_watch_causes_a_request() {
 async fn a_slow_read_does_not_replace_a_watch_event() {
     let dir = tempfile::tempdir().unwrap();
     let (cache, _) = open(dir.path(), 0);
-    let ((_, key), mut store) = (track(&cache, "n", "a"), cache.store());
+    let ((_, key), mut store) = (track(&cache, "n", "a"), cache.store.lock());
     let before = store.look_up("a", &key).generation;
     store.put(&key, CACHED);
     store.put_unless_changed(&key, b"null", before);
@@ -72,7 +72,7 @@ async fn the_next_daemon_keeps_the_objects_of_prepared_pods_until_the_last_is_go
     let (cache, _) = open(dir.path(), 0);
     for (namespace, name, is_prepared) in [("n", "a", true), ("n", "b", true), ("other", "c", false)] {
         let (_, key) = track(&cache, namespace, name);
-        cache.store().put(&key, CACHED);
+        cache.store.lock().put(&key, CACHED);
         cache.set_prepared(name, is_prepared);
     }
     let (next, _) = open(dir.path(), 0);
@@ -91,7 +91,7 @@ async fn an_object_beyond_the_limit_is_read_from_the_api_and_reported() {
     let room = NAMESPACE_CACHE_BYTES_MAX - 2 * ENTRY_BYTES;
     source(&cache, &pod).await;
     for (bytes, incomplete) in [(room, ""), (room + 1, "n/a")] {
-        let mut store = cache.store();
+        let mut store = cache.store.lock();
         store.put(&key, &vec![b' '; bytes]);
         store.put(&other, CACHED);
         store.save_summary(true);

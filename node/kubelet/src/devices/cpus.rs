@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use std::{fs, io};
 
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use skep_cri::v1;
 use tokio::sync::Notify;
@@ -69,7 +69,7 @@ impl Cpus {
 
     /// Assigns exclusive CPUs to a pod's containers: to all of them, or to none.
     pub(super) fn assign(&self, pod: &Pod, uid: &str) -> Result<(), String> {
-        let _alone = self.choosing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.choosing.lock();
         let Some(spec) = pod.spec.as_ref().filter(|_| !self.topology.is_empty() && !self.assignments.has(uid)) else {
             return Ok(());
         };

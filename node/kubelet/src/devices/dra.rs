@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodResourceClaim, ResourceHealth, ResourceStatus};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
 use kube::api::{Api, DeleteParams, ListParams};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use skep_devices::dra::dra_plugin_client::DraPluginClient;
 use skep_devices::dra::{self, Device};
@@ -134,10 +134,6 @@ impl Claims {
         })
     }
 
-    fn drivers(&self) -> MutexGuard<'_, Vec<Registered>> {
-        self.drivers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn register(&self, socket: &Path, name: &str, driver: Driver) {
         let gone = CancellationToken::new();
         if driver.reports_health {
@@ -149,15 +145,15 @@ impl Claims {
             });
         }
         let (name, socket) = (name.to_owned(), socket.to_owned());
-        self.drivers().push(Registered { name, socket, driver, _follows: gone.drop_guard() });
+        self.drivers.lock().push(Registered { name, socket, driver, _follows: gone.drop_guard() });
     }
 
     pub(crate) fn deregister(&self, socket: &Path) {
-        self.drivers().retain(|held| held.socket != socket);
+        self.drivers.lock().retain(|held| held.socket != socket);
     }
 
     fn driver(&self, name: &str) -> Result<Driver, String> {
-        let found = self.drivers().iter().rfind(|held| held.name == name).map(|held| held.driver.clone());
+        let found = self.drivers.lock().iter().rfind(|held| held.name == name).map(|held| held.driver.clone());
         found.ok_or_else(|| format!("DRA driver {name} is not registered"))
     }
 
@@ -328,7 +324,7 @@ pub(crate) struct Slices {
 impl Slices {
     pub(crate) async fn withdraw(&mut self, context: &SharedContext) {
         let now = Instant::now();
-        self.seen.extend(context.devices.claims.drivers().iter().map(|held| (held.name.clone(), now)));
+        self.seen.extend(context.devices.claims.drivers.lock().iter().map(|held| (held.name.clone(), now)));
         if !self.is_swept {
             let others: String = self.seen.keys().map(|name| format!(",spec.driver!={name}")).collect();
             self.is_swept = delete_slices(context, &others).await;

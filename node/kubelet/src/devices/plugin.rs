@@ -7,11 +7,11 @@ mod register;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use parking_lot::Mutex;
 use skep_devices::plugin::DevicePluginOptions;
 use skep_devices::plugin::device_plugin_client::DevicePluginClient;
 use skep_devices::pod_resources::{ContainerDevices, TopologyInfo};
@@ -90,13 +90,9 @@ impl Plugins {
         })
     }
 
-    fn resources(&self) -> MutexGuard<'_, BTreeMap<String, Resource>> {
-        self.resources.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Updates and checkpoints the resources.
     fn change(&self, change: impl FnOnce(&mut BTreeMap<String, Resource>)) {
-        let mut resources = self.resources();
+        let mut resources = self.resources.lock();
         change(&mut resources);
         let known = resources.iter().filter(|(_, held)| held.plugin.is_ok() || !held.devices.is_empty());
         let known: BTreeMap<_, _> = known.map(|(name, held)| (name, &held.devices)).collect();
@@ -110,10 +106,10 @@ impl Plugins {
     /// The node's capacity and allocatable amounts: all devices, and the healthy ones.
     pub(crate) fn amounts(&self) -> [BTreeMap<String, Quantity>; 2] {
         let is_over = |held: &Resource| held.plugin.as_ref().is_err_and(|since| since.elapsed() >= CAPACITY_KEPT);
-        if self.resources().values().any(|held| is_over(held) && !held.devices.is_empty()) {
+        if self.resources.lock().values().any(|held| is_over(held) && !held.devices.is_empty()) {
             self.change(|all| all.values_mut().filter(|held| is_over(held)).for_each(|held| held.devices.clear()));
         }
-        let resources = self.resources();
+        let resources = self.resources.lock();
         let counts: [fn(&Resource) -> usize; 2] = [|held| held.devices.len(), |held| held.healthy().count()];
         counts.map(|count| {
             resources.iter().map(|(name, held)| (name.clone(), Quantity(count(held).to_string()))).collect()
@@ -122,7 +118,7 @@ impl Plugins {
 
     /// All healthy devices, for the pod resources API.
     pub(super) fn allocatable_devices(&self) -> Vec<ContainerDevices> {
-        let resources = self.resources();
+        let resources = self.resources.lock();
         let all = resources.iter().flat_map(|(name, held)| held.healthy().map(move |id| (name, held, id)));
         all.flat_map(|(name, held, id)| describe(name, Some(held), id)).collect()
     }
@@ -133,11 +129,11 @@ impl Plugins {
     /// # Errors
     /// Too few devices are available. The message is upstream's.
     pub(crate) fn admit(&self, pod: &Pod, uid: &str, is_running: bool) -> Result<(), String> {
-        let mut admitted = self.admitted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut admitted = self.admitted.lock();
         if admitted.contains_key(uid) {
             return Ok(());
         }
-        let (resources, needs) = (self.resources(), allocate::needs(pod));
+        let (resources, needs) = (self.resources.lock(), allocate::needs(pod));
         for (name, requested) in needs.iter().filter(|_| !is_running) {
             let Some(resource) = resources.get(name).filter(|held| held.plugin.is_ok()) else { continue };
             let used: usize =
@@ -156,7 +152,7 @@ impl Plugins {
 
     /// Frees a pod's admission for other pods. They wait until it has released its devices.
     pub(crate) fn dismiss(&self, uid: &str) {
-        self.admitted.lock().unwrap_or_else(PoisonError::into_inner).remove(uid);
+        self.admitted.lock().remove(uid);
     }
 
     pub(super) fn release(&self, uid: &str) -> Result<(), String> {

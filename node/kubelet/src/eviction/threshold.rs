@@ -5,11 +5,11 @@ use std::fmt;
 use std::fs;
 use std::path::Path;
 use std::str::FromStr;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use nix::sys::statvfs::statvfs;
+use parking_lot::Mutex;
 use skep_cri::Cgroups;
 
 use crate::node::meminfo;
@@ -222,14 +222,14 @@ pub(crate) struct Pressures(Mutex<BTreeMap<Resource, Instant>>);
 impl Pressures {
     /// Records the thresholds met now, and forgets those last met before `transition`.
     pub(super) fn update(&self, met: impl Iterator<Item = Resource>, now: Instant, transition: Duration) {
-        let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.0.lock();
         held.extend(met.map(|resource| (resource, now)));
         held.retain(|_, at| now.duration_since(*at) < transition || *at == now);
     }
 
     /// Whether a resource is under pressure.
     pub(crate) fn has(&self, resource: Resource) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&resource)
+        self.0.lock().contains_key(&resource)
     }
 }
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use jiff::SignedDuration;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
 use serde_json::value::RawValue;
@@ -119,7 +119,7 @@ impl Providers {
         let registry = split(image).0.to_owned();
         let keys = [image.to_owned(), registry, String::new()];
         {
-            let mut held = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut held = self.answers.lock();
             held.retain(|answer| answer.until > Instant::now());
             let known = held.iter().find(|answer| answer.plugin == plugin.name && keys.contains(&answer.key));
             if let Some(answer) = known {
@@ -139,7 +139,7 @@ impl Providers {
         };
         if let Some(until) = Instant::now().checked_add(lasts.try_into().unwrap_or_default()) {
             let answer = Answer { plugin: plugin.name.clone(), key, until, credentials: credentials.clone() };
-            self.answers.lock().unwrap_or_else(PoisonError::into_inner).push(answer);
+            self.answers.lock().push(answer);
         }
         Ok(credentials)
     }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use skep_cri::v1;
 
@@ -67,7 +67,7 @@ impl Pulls {
 
     /// Whether a pod with these logins may use an image that is on the node.
     pub(super) fn allows(&self, repository: &str, image: &v1::Image, logins: &[Login]) -> bool {
-        let mut records = self.records();
+        let mut records = self.records.lock();
         self.verification.exempts(repository, records.is_preloaded_in(repository, image))
             || records.verify(&image.id, repository, logins)
     }
@@ -77,7 +77,7 @@ impl Pulls {
         let mut writer = self.writer.lock().await;
         let present = self.observe(cri, &mut writer).await?;
         let pull = Pull { pulls: self, id: format!("{:x}", rand::random::<u64>()), present };
-        self.records().begin(&pull.id, repository, &pull.present);
+        self.records.lock().begin(&pull.id, repository, &pull.present);
         self.save(&mut writer)?;
         Ok(pull)
     }
@@ -85,7 +85,7 @@ impl Pulls {
     /// Returns the IDs of the runtime's images.
     async fn observe(&self, cri: &skep_cri::Client, writer: &mut Writer) -> Result<BTreeSet<String>, skep_cri::Error> {
         let images = cri.list_images(v1::ListImagesRequest::default()).await?.images;
-        let (mut records, imported) = (self.records(), std::mem::take(&mut writer.imported));
+        let (mut records, imported) = (self.records.lock(), std::mem::take(&mut writer.imported));
         records.sync(&images);
         for image in &images {
             for name in image.repo_tags.iter().chain(&image.repo_digests).filter(|name| imported.contains(*name)) {
@@ -96,17 +96,13 @@ impl Pulls {
     }
 
     fn save(&self, writer: &mut Writer) -> io::Result<()> {
-        let records = self.records().clone();
+        let records = self.records.lock().clone();
         if records != writer.saved {
             let file = File { started: Vec::new(), pulled: records.to_legacy(), records: Some(records.clone()) };
             state_file::write(&self.file, &file)?;
             writer.saved = records;
         }
         Ok(())
-    }
-
-    fn records(&self) -> MutexGuard<'_, Records> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -128,7 +124,7 @@ impl Pull<'_> {
 
     async fn finish(&self, change: impl FnOnce(&mut Records)) {
         let mut writer = self.pulls.writer.lock().await;
-        change(&mut self.pulls.records());
+        change(&mut self.pulls.records.lock());
         // Until the next sync, the file has the pull as unfinished, which protects the image.
         if let Err(error) = self.pulls.save(&mut writer) {
             tracing::warn!(%error, "failed to write the image pull records; will retry");
@@ -138,6 +134,6 @@ impl Pull<'_> {
 
 impl Drop for Pull<'_> {
     fn drop(&mut self) {
-        self.pulls.records().interrupt(&self.id);
+        self.pulls.records.lock().interrupt(&self.id);
     }
 }

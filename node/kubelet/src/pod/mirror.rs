@@ -2,11 +2,12 @@
 //! does not stop the pod.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::{Api, DeleteParams, PostParams, Preconditions};
+use parking_lot::Mutex;
 
 use super::report;
 
@@ -37,33 +38,29 @@ pub(super) fn is_mirror(pod: &Pod) -> bool {
 }
 
 impl Mirrors {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Name, Arc<Pod>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn insert(&self, pod: Arc<Pod>) {
-        self.lock().insert(name_of(&pod), pod);
+        self.0.lock().insert(name_of(&pod), pod);
     }
 
     pub(super) fn remove(&self, pod: &Pod) {
-        let mut held = self.lock();
+        let mut held = self.0.lock();
         if held.get(&name_of(pod)).is_some_and(|mirror| mirror.metadata.uid == pod.metadata.uid) {
             held.remove(&name_of(pod));
         }
     }
 
     pub(super) fn clear(&self) {
-        self.lock().clear();
+        self.0.lock().clear();
     }
 
     /// Takes the mirror pods whose static pods no longer exist.
     pub(super) fn take_orphans(&self, is_there: impl Fn(&Name) -> bool) -> Vec<Arc<Pod>> {
-        self.lock().extract_if(.., |name, _| !is_there(name)).map(|(_, pod)| pod).collect()
+        self.0.lock().extract_if(.., |name, _| !is_there(name)).map(|(_, pod)| pod).collect()
     }
 
     /// The mirror of a static pod, if it matches the manifest and is not being deleted.
     pub(super) fn of(&self, pod: &Pod) -> Option<Arc<Pod>> {
-        let held = self.lock().get(&name_of(pod)).cloned();
+        let held = self.0.lock().get(&name_of(pod)).cloned();
         held.filter(|mirror| {
             mirrored(mirror) == pod.metadata.uid.as_ref() && mirror.metadata.deletion_timestamp.is_none()
         })
@@ -85,7 +82,7 @@ impl Mirrors {
         let mirror = match self.of(pod) {
             Some(mirror) => mirror,
             None => {
-                let old = self.lock().remove(&name_of(pod));
+                let old = self.0.lock().remove(&name_of(pod));
                 if let Some(old) = old {
                     delete(client, &old).await?;
                 }

@@ -1,8 +1,9 @@
 //! Resizes a running pod: the cgroups of its containers, and its own.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
+use parking_lot::Mutex;
 use serde_json::json;
 use skep_cri::{Cgroups, v1};
 
@@ -19,7 +20,7 @@ pub(crate) async fn resize(
     containers: Vec<(String, Container)>,
     applied: Arc<Mutex<Applied>>,
 ) -> Result<(), String> {
-    let lock = || applied.lock().unwrap_or_else(PoisonError::into_inner);
+    let lock = || applied.lock();
     let spec = pod.spec.clone().unwrap_or_default();
     let mut before = spec.clone();
     let applied = lock().clone();

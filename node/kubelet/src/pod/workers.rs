@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures::{FutureExt as _, StreamExt};
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::runtime::watcher::Event;
+use parking_lot::Mutex;
 use skep_informer::Events;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -70,7 +71,7 @@ impl PodWorkers {
 
     /// Whether the loop makes progress: upstream's health check `syncloop`.
     pub(crate) fn is_healthy(&self) -> bool {
-        self.iterated.lock().unwrap_or_else(PoisonError::into_inner).elapsed() < STUCK
+        self.iterated.lock().elapsed() < STUCK
     }
 
     /// The pods, as the API last sent them.
@@ -93,12 +94,12 @@ impl PodWorkers {
             Desired::Present(pod) => Some(pod.clone()),
             Desired::Gone(_) => None,
         };
-        self.lock().values().filter(is_wanted).filter_map(present).collect()
+        self.handles.lock().values().filter(is_wanted).filter_map(present).collect()
     }
 
     /// Evicts a pod. The first reason wins.
     pub(crate) fn evict(&self, pod: &Pod, eviction: Eviction) {
-        if let Some(handle) = self.lock().get(pod.metadata.uid.as_deref().unwrap_or_default())
+        if let Some(handle) = self.handles.lock().get(pod.metadata.uid.as_deref().unwrap_or_default())
             && handle.eviction.set(eviction).is_ok()
         {
             handle.wake.notify_one();
@@ -113,15 +114,11 @@ impl PodWorkers {
         self.pods().into_iter().find(fits)
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Handle>> {
-        self.handles.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs all workers until `stop`. Containers keep running. Pods of the API wait until `ready`;
     /// static and cached ones need nothing but the node.
     pub(crate) async fn run(self, mut events: Events<Pod>, ready: impl Future<Output = ()>, stop: CancellationToken) {
         // After a panic of this loop, its workers are gone and its list is stale.
-        self.lock().clear();
+        self.handles.lock().clear();
         let options = &self.context.options;
         let mut manifests = Manifests::new(options.manifests_dir.clone(), &options.node_name, options.check_pod);
         let (mut ready, mut is_ready) = (pin!(ready), false);
@@ -135,7 +132,7 @@ impl PodWorkers {
         let mut listing: Option<Vec<Arc<Pod>>> = None;
         let (mut is_listed, mut relisted) = (false, None);
         loop {
-            *self.iterated.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+            *self.iterated.lock() = Instant::now();
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = &mut ready, if !is_ready => is_ready = true,
@@ -167,7 +164,7 @@ impl PodWorkers {
                 _ = pacer.join_next() => return,
                 Some(ended) = workers.join_next(), if !workers.is_empty() => {
                     if let Ok(uid) = ended {
-                        self.lock().remove(&uid);
+                        self.handles.lock().remove(&uid);
                         fingerprints.retain(|key, _| key.uid != uid);
                     }
                 }
@@ -213,7 +210,7 @@ impl PodWorkers {
     }
 
     fn wake_static(&self, name: &Name) {
-        let handles = self.lock();
+        let handles = self.handles.lock();
         let fitting =
             handles.values().filter(|handle| handle.is_static && name_of(handle.desired.borrow().pod()) == *name);
         fitting.for_each(|handle| handle.wake.notify_one());
@@ -223,7 +220,7 @@ impl PodWorkers {
     /// starts once the old one has terminated.
     fn sync_static(&self, workers: &mut JoinSet<String>, pods: &[Arc<Pod>]) {
         let held: Vec<Arc<Pod>> = {
-            let handles = self.lock();
+            let handles = self.handles.lock();
             let held = handles.values().filter(|handle| handle.is_static);
             held.map(|handle| handle.desired.borrow().pod().clone()).collect()
         };
@@ -248,7 +245,7 @@ impl PodWorkers {
     /// Applies a complete list of pods. Pods that are not in it are gone.
     fn replace(&self, workers: &mut JoinSet<String>, pods: Vec<Arc<Pod>>) {
         let mut missing: BTreeMap<String, Arc<Pod>> = {
-            let handles = self.lock();
+            let handles = self.handles.lock();
             let held = handles.iter().filter(|(_, handle)| !handle.is_static);
             held.map(|(uid, handle)| (uid.clone(), handle.desired.borrow().pod().clone())).collect()
         };
@@ -261,8 +258,8 @@ impl PodWorkers {
             self.update(workers, Desired::Gone(pod), false);
         }
         let cached = self.context.cache.pods().into_iter().map(|pod| PodKey::of(&pod).uid);
-        cached.filter(|uid| !self.lock().contains_key(uid)).for_each(|uid| self.context.cache.forget(&uid));
-        self.lock().values().filter(|handle| handle.is_static).for_each(|handle| handle.wake.notify_one());
+        cached.filter(|uid| !self.handles.lock().contains_key(uid)).for_each(|uid| self.context.cache.forget(&uid));
+        self.handles.lock().values().filter(|handle| handle.is_static).for_each(|handle| handle.wake.notify_one());
     }
 
     /// Starts workers for pods that have only directories left, to remove these.
@@ -279,7 +276,7 @@ impl PodWorkers {
         });
         let nameless = |uid| PodKey { namespace: String::new(), name: String::new(), uid };
         for key in logs.chain(names(&pods_dir).into_iter().map(nameless)) {
-            if !self.lock().contains_key(&key.uid) {
+            if !self.handles.lock().contains_key(&key.uid) {
                 self.update(workers, Desired::Gone(Arc::new(orphan(&key))), false);
             }
         }
@@ -291,7 +288,7 @@ impl PodWorkers {
             Desired::Present(pod) => self.context.cache.track(pod, is_static),
             Desired::Gone(_) => self.context.cache.forget(&uid),
         }
-        let mut handles = self.lock();
+        let mut handles = self.handles.lock();
         if let Some(handle) = handles.get(&uid) {
             handle.desired.send_replace(desired);
             return;
@@ -318,7 +315,7 @@ impl PodWorkers {
         is_listed: bool,
     ) {
         for key in before.keys().chain(now.keys()).filter(|key| before.get(key) != now.get(key)) {
-            if let Some(handle) = self.lock().get(&key.uid) {
+            if let Some(handle) = self.handles.lock().get(&key.uid) {
                 handle.wake.notify_one();
                 continue;
             }

@@ -1,9 +1,10 @@
 //! `/metrics/probes`: how often the probes of each container succeeded and failed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 use skep_telemetry::{Sample, labels, write_metric};
 
 use super::Kind;
@@ -15,7 +16,7 @@ pub(crate) struct ProbeCounts(Mutex<BTreeMap<(PodKey, String, Kind), [u64; 2]>>)
 
 impl ProbeCounts {
     pub(super) fn add(&self, pod: &Pod, container: &str, kind: Kind, succeeded: bool) {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         let count = counts.entry((PodKey::of(pod), container.to_owned(), kind)).or_default();
         count[usize::from(succeeded)] += 1;
     }
@@ -23,7 +24,7 @@ impl ProbeCounts {
     /// The metrics of these pods. Forgets all others.
     pub(crate) fn metrics(&self, pods: &[Arc<Pod>]) -> String {
         let present: BTreeSet<PodKey> = pods.iter().map(|pod| PodKey::of(pod)).collect();
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         counts.retain(|(pod, ..), _| present.contains(pod));
         let samples = counts.iter().flat_map(|((pod, container, kind), count)| {
             ["failed", "successful"].into_iter().zip(count).filter(|(_, count)| **count > 0).map(|(result, count)| {

@@ -1,5 +1,5 @@
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -70,11 +70,7 @@ impl Prober {
             let Some(is_success) = self.probe(timeout).await else { continue };
             self.context.probe_counts.add(&self.pod, &self.container.name, self.kind, is_success);
             let Some(verdict) = streak.note(is_success, &self.probe) else { continue };
-            let before = self
-                .verdicts
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .insert((self.container_id.clone(), self.kind), verdict);
+            let before = self.verdicts.lock().insert((self.container_id.clone(), self.kind), verdict);
             if before != Some(verdict) {
                 self.wake.notify_one();
             }

@@ -1,10 +1,11 @@
 //! `/metrics`: the kubelet's own metrics.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 use skep_cri::v1;
 use skep_telemetry::{
     Buckets, Component, Counter, Family, Histogram, Histograms, Labels, Sample, labels, write_metric,
@@ -80,7 +81,7 @@ pub(crate) fn observe_relist(began: Instant, previous: Option<Instant>) {
 
 /// Counts an evicted pod.
 pub(crate) fn count_eviction(signal: &str) {
-    *EVICTIONS.lock().unwrap_or_else(PoisonError::into_inner).entry(signal.to_owned()).or_default() += 1;
+    *EVICTIONS.lock().entry(signal.to_owned()).or_default() += 1;
 }
 
 /// Metrics of this process, of running pods and containers, and of claimed volumes.
@@ -128,7 +129,7 @@ pub(crate) async fn kubelet_metrics(context: &SharedContext, pods: Vec<Arc<Pod>>
 
 /// Signals with a threshold start at 0, so that a rate shows their first eviction.
 fn write_evictions(text: &mut String, context: &Context) {
-    let mut counts = EVICTIONS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut counts = EVICTIONS.lock();
     for threshold in &context.options.eviction.thresholds {
         counts.entry(threshold.signal.to_string()).or_default();
     }

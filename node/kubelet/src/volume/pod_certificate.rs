@@ -7,7 +7,7 @@
 mod key;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -19,6 +19,7 @@ use k8s_openapi::api::certificates::v1::{
 use k8s_openapi::api::core::v1::{Pod, PodCertificateProjection, ServiceAccount, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{Api, ObjectMeta, PostParams};
+use parking_lot::Mutex;
 use skep_informer::{Informer, Informers};
 use tokio::sync::Notify;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -60,19 +61,15 @@ struct Certificates {
     changed: Arc<Notify>,
 }
 
-fn lock(pods: &Pods) -> MutexGuard<'_, HashMap<String, Certificates>> {
-    pods.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl PodCertificates {
     fn slot(&self, uid: &str, volume: &str, position: usize) -> Slot {
-        let mut pods = lock(&self.pods);
+        let mut pods = self.pods.lock();
         Arc::clone(pods.entry(uid.to_owned()).or_default().slots.entry((volume.to_owned(), position)).or_default())
     }
 
     /// Drops the keys of a pod.
     pub(crate) fn release(&self, uid: &str) {
-        lock(&self.pods).remove(uid);
+        self.pods.lock().remove(uid);
     }
 }
 
@@ -83,7 +80,7 @@ fn requests(context: &SharedContext) -> &Informer<PodCertificateRequest> {
         let requests: Informer<PodCertificateRequest> =
             Informers::new(context.client.clone(), stop.clone()).selected(selector);
         requests.on_change(move |change| {
-            let pods = lock(&pods);
+            let pods = pods.lock();
             if let Some(pod) = change.latest().and_then(|request| pods.get(&request.spec.pod_uid)) {
                 pod.changed.notify_waiters();
             }
@@ -273,7 +270,7 @@ async fn send(request: &MountRequest<'_>, source: &PodCertificateProjection, key
 
 /// Waits until a request has a condition. `None` if the request is gone.
 async fn decision(request: &MountRequest<'_>, name: &str) -> Option<PodCertificateRequestStatus> {
-    let changed = Arc::clone(&lock(&request.context.pod_certificates.pods).get(&request.key.uid)?.changed);
+    let changed = Arc::clone(&request.context.pod_certificates.pods.lock().get(&request.key.uid)?.changed);
     loop {
         let next_change = changed.notified();
         let status = requests(request.context).get(&request.key.namespace, name)?.status.clone();

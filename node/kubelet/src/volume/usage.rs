@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -12,6 +11,7 @@ use futures::future::{BoxFuture, Shared, join_all};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use nix::sys::statvfs::statvfs;
+use parking_lot::Mutex;
 use skep_cri::tree_usage;
 
 use super::claim::claim_name;
@@ -63,7 +63,7 @@ impl Measurements {
         let is_valid =
             |answer: &Option<(Usage, Timestamp)>| answer.is_some_and(|(_, at)| crate::clock::is_within(at, VALID, now));
         let answer = {
-            let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut answers = self.0.lock();
             answers.retain(|_, answer| answer.peek().is_none_or(is_valid));
             let start = || {
                 let asked = tokio::spawn(async move { Some((question.await?, Timestamp::now())) });

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -48,7 +49,7 @@ impl Api {
     pub(crate) fn put(&self, plural: &str, mut object: Value) {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let key = (plural.to_owned(), text(&object["metadata"]["namespace"]), text(&object["metadata"]["name"]));
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         let kind = if state.objects.contains_key(&key) { "MODIFIED" } else { "ADDED" };
         if object["metadata"]["uid"].is_null() {
             object["metadata"]["uid"] = json!(format!("uid-{}-{}", key.2, state.log.len()));
@@ -61,14 +62,14 @@ impl Api {
 
     /// Changes an object, without losing a concurrent request's change.
     pub(crate) fn edit(&self, plural: &str, namespace: &str, name: &str, change: impl FnOnce(&mut Value)) {
-        let _editing = self.editing.lock().unwrap();
+        let _editing = self.editing.lock();
         let mut object = self.get(plural, namespace, name).unwrap();
         change(&mut object);
         self.put(plural, object);
     }
 
     fn remove(&self, key: &Key) -> Option<Value> {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         let mut object = state.objects.remove(key)?;
         object["metadata"]["resourceVersion"] = json!((state.log.len() + 1).to_string());
         state.log.push((key.0.clone(), json!({"type": "DELETED", "object": object.clone()})));
@@ -78,12 +79,12 @@ impl Api {
 
     pub(crate) fn get(&self, plural: &str, namespace: &str, name: &str) -> Option<Value> {
         let key = (plural.to_owned(), namespace.to_owned(), name.to_owned());
-        self.state.lock().unwrap().objects.get(&key).cloned()
+        self.state.lock().objects.get(&key).cloned()
     }
 
     /// An object for which `fits` is true.
     pub(crate) fn find(&self, plural: &str, fits: impl Fn(&Value) -> bool) -> Option<Value> {
-        let state = self.state.lock().unwrap();
+        let state = self.state.lock();
         state
             .objects
             .iter()
@@ -93,7 +94,7 @@ impl Api {
 
     /// All versions of an object.
     pub(crate) fn history(&self, plural: &str, name: &str) -> Vec<Value> {
-        let state = self.state.lock().unwrap();
+        let state = self.state.lock();
         let events =
             state.log.iter().filter(|(held, event)| held == plural && event["object"]["metadata"]["name"] == name);
         events.map(|(_, event)| event["object"].clone()).collect()
@@ -139,7 +140,7 @@ impl Api {
                 _ => self.list(&plural),
             };
         };
-        let (key, _editing) = ((plural, namespace, name), self.editing.lock().unwrap());
+        let (key, _editing) = ((plural, namespace, name), self.editing.lock());
         let Some(held) = self.get(&key.0, &key.1, &key.2) else { return not_found(&key) };
         match parts.method {
             Method::PATCH => {
@@ -158,7 +159,7 @@ impl Api {
     }
 
     fn list(&self, plural: &str) -> Response<Body> {
-        let state = self.state.lock().unwrap();
+        let state = self.state.lock();
         let items: Vec<&Value> =
             state.objects.iter().filter(|((held, ..), _)| held == plural).map(|(_, object)| object).collect();
         let revision = state.log.len().to_string();
@@ -172,7 +173,7 @@ impl Api {
         let from = query.split('&').find_map(|pair| pair.strip_prefix("resourceVersion="));
         let next: usize = from.and_then(|from| from.parse().ok()).unwrap_or(0);
         // A client that requests the initial events gets a bookmark at their end.
-        let initial = query.contains("sendInitialEvents=true").then(|| self.state.lock().unwrap().log.len());
+        let initial = query.contains("sendInitialEvents=true").then(|| self.state.lock().log.len());
         let stream = futures::stream::unfold((self.clone(), next, initial), move |(api, next, initial)| {
             let plural = plural.clone();
             async move {
@@ -180,7 +181,7 @@ impl Api {
                 loop {
                     changes.borrow_and_update();
                     let found = {
-                        let state = api.state.lock().unwrap();
+                        let state = api.state.lock();
                         let mut rest = state.log.iter().enumerate().skip(next);
                         rest.find(|(_, (held, _))| *held == plural).map(|(at, (_, event))| (at, format!("{event}\n")))
                     };

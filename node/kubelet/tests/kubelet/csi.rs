@@ -1,9 +1,10 @@
 //! A CSI driver in this process: volumes are directories, and are bind-mounted.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_csi::registration::registration_server::{Registration, RegistrationServer};
 use skep_csi::registration::{InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse};
@@ -44,11 +45,11 @@ impl Driver {
     }
 
     fn called(&self, call: &str, volume: &str) {
-        self.calls.lock().unwrap().push(format!("{call} {volume}"));
+        self.calls.lock().push(format!("{call} {volume}"));
     }
 
     fn calls(&self) -> Vec<String> {
-        std::mem::take(&mut self.calls.lock().unwrap())
+        std::mem::take(&mut self.calls.lock())
     }
 }
 

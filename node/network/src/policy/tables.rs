@@ -1,5 +1,7 @@
 //! The model of network policy and the kernel's tables, which change together.
 
+#![expect(clippy::disallowed_types, reason = "a model that a panic has poisoned is replaced")]
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};

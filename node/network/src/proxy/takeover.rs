@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
@@ -12,6 +12,7 @@ use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher::{Config, Event};
 use kube::{Client, ResourceExt as _};
+use parking_lot::Mutex;
 use skep_bpf::{Datapath, Error};
 use skep_netmodel::ServiceTranslation;
 use skep_supervisor::Tasks;
@@ -120,7 +121,7 @@ impl Takeover {
         call: impl FnOnce(&Datapath, &[PathBuf]) -> Result<T, Error> + Send + 'static,
     ) -> Result<T> {
         let (datapath, pods) = (Arc::clone(&self.datapath), self.pods.clone());
-        let in_turn = move || call(&datapath.lock().unwrap_or_else(PoisonError::into_inner), &pods.list());
+        let in_turn = move || call(&datapath.lock(), &pods.list());
         Ok(tokio::task::spawn_blocking(in_turn).await??)
     }
 

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
 use skep_bpf::{Applied, Datapath, Drift, Error, OpenConnections};
 use skep_clock::InstantExt as _;
@@ -156,7 +157,7 @@ impl ServiceTables {
     /// # Errors
     /// A write fails, possibly partway. A later [`TableUpdate::Full`] repairs the tables.
     pub(super) fn apply(&self, update: &TableUpdate) -> Result<usize, Error> {
-        let (mut desired, now) = (self.desired(), self.created.elapsed());
+        let (mut desired, now) = (self.desired.lock(), self.created.elapsed());
         let desired = desired.get_or_insert_default();
         let has_sleeper = !self.foreign_pods && update.has_sleeper();
         if has_sleeper {
@@ -193,7 +194,7 @@ impl ServiceTables {
     /// A port of the Service that has this backend, as the kernel has it. `None` if the backend is
     /// not one that may be ejected.
     pub(crate) fn ejecting(&self, service: &ObjectName, backend: SocketAddr) -> Option<Arc<ServiceSpec>> {
-        let desired = self.desired();
+        let desired = self.desired.lock();
         let desired = desired.as_ref()?;
         desired.ports(service).find(|spec| may_eject(spec, backend)).map(|spec| Arc::clone(desired.as_written(spec)))
     }
@@ -204,7 +205,7 @@ impl ServiceTables {
         let listed = self.ejecting(service, end).map(|_| end);
         listed.or_else(|| {
             let of_range = |spec: &Arc<ServiceSpec>| spec.range_backend(end).filter(|it| may_eject(spec, *it));
-            self.desired().as_ref()?.ports(service).find_map(of_range)
+            self.desired.lock().as_ref()?.ports(service).find_map(of_range)
         })
     }
 
@@ -223,7 +224,7 @@ impl ServiceTables {
     /// Raises the weights of the backends in slow start. The lock is held for one port at a time.
     pub(crate) fn advance_slow_starts(&self) {
         let now = self.created.elapsed();
-        let mut due: Vec<_> = self.desired().iter().flat_map(|all| all.adjusted(|it| it.is_due(now))).collect();
+        let mut due: Vec<_> = self.desired.lock().iter().flat_map(|all| all.adjusted(|it| it.is_due(now))).collect();
         for namespace in due.chunk_by_mut(|a, b| a.name.service.namespace == b.name.service.namespace) {
             namespace.shuffle(&mut rand::rng());
             let began = Instant::now();
@@ -243,7 +244,7 @@ impl ServiceTables {
         select: impl FnOnce(&Desired, Duration) -> Vec<Arc<ServiceSpec>>,
         change: impl Fn(&mut Adjustments, Duration),
     ) {
-        let (mut desired, now) = (self.desired(), self.created.elapsed());
+        let (mut desired, now) = (self.desired.lock(), self.created.elapsed());
         let Some(desired) = &mut *desired else { return };
         let specs = select(desired, now);
         let changes =
@@ -263,12 +264,12 @@ impl ServiceTables {
 
     /// The ports of a Service, as the model has them.
     pub(crate) fn specs_of(&self, service: &ObjectName) -> Vec<Arc<ServiceSpec>> {
-        self.desired().iter().flat_map(|desired| desired.ports(service)).cloned().collect()
+        self.desired.lock().iter().flat_map(|desired| desired.ports(service)).cloned().collect()
     }
 
     /// The service ports as the kernel has them.
     pub(crate) fn written(&self) -> Vec<Arc<ServiceSpec>> {
-        self.desired().iter().flat_map(Desired::written).cloned().collect()
+        self.desired.lock().iter().flat_map(Desired::written).cloned().collect()
     }
 
     /// See [`Datapath::correct_connections`].
@@ -279,22 +280,18 @@ impl ServiceTables {
     fn count_connections(&self) -> Result<OpenConnections, Error> {
         self.datapath.inspect().open_connections(&self.pods.get().map(PodNamespaces::list).unwrap_or_default())
     }
-
-    fn desired(&self) -> MutexGuard<'_, Option<Desired>> {
-        self.desired.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Verify for ServiceTables {
     fn verify(&self, kernel: &Inspector) -> Result<Vec<Difference>, Error> {
-        match &*self.desired() {
+        match &*self.desired.lock() {
             Some(desired) => kernel.verify_services(desired.written().map(AsRef::as_ref)),
             None => Ok(vec![Difference::unknown("SVC")]),
         }
     }
 
     fn repair(&self) -> Result<(), Error> {
-        let Some(desired) = &*self.desired() else { return Ok(()) };
+        let Some(desired) = &*self.desired.lock() else { return Ok(()) };
         self.datapath.repair_services(desired.written().map(AsRef::as_ref)).map(drop)
     }
 
@@ -303,7 +300,7 @@ impl Verify for ServiceTables {
     }
 
     fn open_connections(&self) -> Option<Arc<OpenConnections>> {
-        let (mut last, began) = (self.open.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut last, began) = (self.open.lock(), Instant::now());
         if last.as_ref().is_none_or(|(until, _)| *until <= began) {
             let counted = self.count_connections();
             let open = counted.inspect_err(|error| tracing::debug!(%error, "failed to count connections")).ok()?;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::hash::BuildHasher as _;
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use skep_bpf::{Deliveries, Error, InUse, Inspector};
@@ -59,7 +59,7 @@ pub(crate) fn observe_activity(
     };
     let (mut used, mut undelivered) = (InUse::default(), HashMap::new());
     if tracked.iter().flatten().any(may_be_idle) {
-        let mut scans = tables.sleepers.scans.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut scans = tables.sleepers.scans.lock();
         std::thread::sleep(scans.next.map(|next| next.saturating_duration_since(Instant::now())).unwrap_or_default());
         let pods: Vec<_> = pods.borrow().iter().map(|pod| (pod.netns.clone(), pod.host_ifname.clone())).collect();
         let (began, ports) = (Instant::now(), tracked.iter().flatten().flat_map(|one| &one.ports));

@@ -1,11 +1,11 @@
 //! An API server with one Service, its EndpointSlice, and two pods in one namespace.
 
 use std::net::Ipv4Addr;
-use std::sync::Mutex;
 
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full, combinators::BoxBody};
 use kube::client::Body;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio_util::bytes::Bytes;
 
@@ -14,7 +14,7 @@ static WATCHES: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// The paths of the watches of all objects that were opened since the last call, sorted.
 pub(crate) fn take_watches() -> Vec<String> {
-    let mut watches = std::mem::take(&mut *WATCHES.lock().unwrap());
+    let mut watches = std::mem::take(&mut *WATCHES.lock());
     watches.sort();
     watches
 }
@@ -57,7 +57,7 @@ fn answer(request: &Request<Body>, cluster_ip: Ipv4Addr, pod_ip: Ipv4Addr) -> An
     };
     if let Some(query) = request.uri().query().filter(|query| query.contains("watch=")) {
         if !query.contains("fieldSelector=") {
-            WATCHES.lock().unwrap().push(request.uri().path().to_owned());
+            WATCHES.lock().push(request.uri().path().to_owned());
         }
         // Nothing ever changes.
         let body = http_body_util::StreamBody::new(futures::stream::pending::<Result<_, std::io::Error>>());

@@ -1,12 +1,13 @@
 //! Filters flows, and shares the kernel's few flow filters among namespaces.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -55,7 +56,7 @@ impl Streams {
 
     /// Adds a stream, which counts until its token is cancelled.
     fn admit(&self, namespace: &str, now: Instant) -> Option<CancellationToken> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|(_, _, stop)| !stop.is_cancelled());
         if all.iter().filter(|(owner, ..)| owner == namespace).count() >= STREAMS_MAX / 2 {
             return None;

@@ -2,13 +2,14 @@
 //! terminate deleted ones. Unlike real ones, they share one watch.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use http_body_util::BodyExt as _;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
@@ -16,8 +17,8 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::workload::node_name;
-use crate::objects::PODS;
 use crate::connection::{Connection, Endpoint};
+use crate::objects::PODS;
 
 pub(super) const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 const RENEWAL: Duration = Duration::from_secs(10);
@@ -79,7 +80,7 @@ impl Kubelets {
     }
 
     pub(super) fn seen(&self) -> MutexGuard<'_, Seen> {
-        lock(&self.seen)
+        self.seen.lock()
     }
 
     /// Waits until something was seen, or until a deadline. Returns whether it was.
@@ -102,10 +103,6 @@ pub(super) fn lease(node: usize) -> Value {
     json!({"metadata": {"name": node_name(node)}, "spec": spec})
 }
 
-fn lock(seen: &Mutex<Seen>) -> MutexGuard<'_, Seen> {
-    seen.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 async fn renew_leases(connection: Connection, nodes: usize) -> Result<()> {
     let mut tick = tokio::time::interval(RENEWAL / nodes as u32);
     for node in (0..nodes).cycle() {
@@ -126,13 +123,13 @@ async fn follow(mut watch: hyper::body::Incoming, connection: Connection, seen: 
                 Err(error) if error.is_eof() => break,
                 event => event?.object,
             };
-            let Some((method, path, body)) = lock(&seen).answer(&pod)? else { continue };
+            let Some((method, path, body)) = seen.lock().answer(&pod)? else { continue };
             let (mut connection, seen, requests) = (connection.clone(), Arc::clone(&seen), Arc::clone(&requests));
             tokio::spawn(async move {
                 let _open = requests.acquire().await;
                 // The pod may be gone.
                 let _ = connection.send(method, &path, body).await;
-                lock(&seen).open_requests -= 1;
+                seen.lock().open_requests -= 1;
             });
         }
         let used = events.byte_offset();

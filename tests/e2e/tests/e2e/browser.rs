@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -12,6 +11,7 @@ use fantoccini::wd::WebDriverCompatibleCommand;
 use fantoccini::{Client, ClientBuilder, Locator};
 use http::Method;
 use hyper_util::client::legacy::connect::HttpConnector;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_e2e::{Lines, WITHIN};
 use skep_testkit::wait_until;
@@ -83,12 +83,12 @@ impl Browser {
             Ok(driver.any(|line| {
                 let found = line.split_once("successfully on port ");
                 let found = found.and_then(|(_, port)| port.trim_end_matches('.').parse().ok());
-                let Ok(mut port) = port.lock() else { return false };
+                let mut port = port.lock();
                 *port = port.or(found);
                 port.is_some()
             }))
         })?;
-        let port: u16 = port.into_inner().ok().flatten().context("ChromeDriver printed no port")?;
+        let port: u16 = port.into_inner().context("ChromeDriver printed no port")?;
         let mut arguments: Vec<String> = ARGUMENTS.iter().map(|argument| (*argument).to_owned()).collect();
         arguments.push(format!("--user-data-dir={}", profile.path().display()));
         if nix::unistd::geteuid().is_root() {

@@ -167,7 +167,7 @@ fn containers_get_devices_and_keep_them_when_the_daemon_restarts() -> Result<()>
     assert_eq!(shown(&test, "later", "main")?, "FILES=a A /dev/files", "the others are still taken");
 
     // The claims of a pod are unprepared before it is gone, unless another pod has them too.
-    let prepared = |prefix: &str| driver.prepared.lock().unwrap().iter().any(|name| name.starts_with(prefix));
+    let prepared = |prefix: &str| driver.prepared.lock().iter().any(|name| name.starts_with(prefix));
     test.cluster.kubectl(&["delete", "pod", "first", "left", "plugged"])?;
     assert_eq!((prepared("first-own-"), prepared("shared")), (false, true));
     assert_eq!(shown(&test, "second", "large")?, "FILE_dra2=/files/dra2 dra2 own hooked /dev/dra2");

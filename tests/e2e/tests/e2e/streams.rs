@@ -3,10 +3,10 @@
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Command, Output, Stdio};
-use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use parking_lot::Mutex;
 use skep_e2e::{Lines, TestCluster, TestFleet, WITHIN};
 use skep_testkit::wait_until;
 
@@ -70,13 +70,13 @@ fn forwarded(lines: &Lines) -> Result<SocketAddr> {
         lines.any(|line| {
             let rest = line.strip_prefix("Forwarding from 127.0.0.1:").and_then(|rest| rest.split(' ').next());
             let port: Option<u16> = rest.and_then(|port| port.parse().ok());
-            let mut found = found.lock().unwrap();
+            let mut found = found.lock();
             *found = found.or(port);
             port.is_some()
         });
-        Ok(found.lock().unwrap().is_some())
+        Ok(found.lock().is_some())
     })?;
-    let port = found.lock().unwrap().context("no port")?;
+    let port = found.lock().context("no port")?;
     Ok(([127, 0, 0, 1], port).into())
 }
 
@@ -223,12 +223,12 @@ fn ports_are_forwarded_and_requests_proxied() -> Result<()> {
     wait_until("the proxy", WITHIN, || {
         lines.any(|line| {
             let found = line.rsplit(':').next().and_then(|port| port.trim().parse::<u16>().ok());
-            port.lock().unwrap().clone_from(&found);
+            port.lock().clone_from(&found);
             found.is_some()
         });
-        Ok(port.lock().unwrap().is_some())
+        Ok(port.lock().is_some())
     })?;
-    let port = port.lock().unwrap().context("no port")?;
+    let port = port.lock().context("no port")?;
     let proxy = SocketAddr::from(([127, 0, 0, 1], port));
     let answer = get(proxy, &format!("{base}/services/echo:http/proxy/name"))?;
     assert!(pods.contains(answer.lines().find(|line| line.starts_with("echo-")).unwrap_or("none")), "{answer}");

@@ -1,9 +1,10 @@
 //! The quotas of a namespace, including the charges of writes in progress.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use skep_registry::Object;
 
 type Entries = HashMap<Bytes, Entry>;
@@ -26,17 +27,13 @@ struct Entry {
 
 impl Ledger {
     pub(super) fn is_empty(&self) -> bool {
-        lock(&self.entries).is_empty()
+        self.entries.lock().is_empty()
     }
 
     /// Locks the ledger for one write.
     pub(super) fn lock(&self) -> LockedLedger<'_> {
-        LockedLedger { entries: lock(&self.entries), ledger: self }
+        LockedLedger { entries: self.entries.lock(), ledger: self }
     }
-}
-
-fn lock(entries: &Mutex<Entries>) -> MutexGuard<'_, Entries> {
-    entries.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(super) struct LockedLedger<'a> {
@@ -79,7 +76,7 @@ impl PendingCharge {
 
 impl Drop for PendingCharge {
     fn drop(&mut self) {
-        let mut entries = lock(&self.entries);
+        let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(&self.key).filter(|entry| Arc::ptr_eq(&entry.chain, &self.chain)) else {
             return;
         };

@@ -1,11 +1,12 @@
 //! The webhooks of all configurations, compiled, and indexed by the resources in their rules.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhook;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use skep_admission_policy::{Conditions, Matcher};
 
@@ -109,7 +110,7 @@ impl Hooks {
     }
 
     fn change(&self, with: impl FnOnce(&mut BTreeMap<String, Vec<Arc<Hook>>>)) {
-        let mut configurations = self.configurations.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut configurations = self.configurations.lock();
         with(&mut configurations);
         let hooks = configurations.values().flatten().cloned().enumerate().collect();
         self.index.store(Arc::new(Index::new(&hooks)));

@@ -1,11 +1,12 @@
 //! Scrapes the nodes' metrics periodically, as long as clients request them.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -59,7 +60,7 @@ impl Sampler {
     /// The latest usage. The first request after a pause waits for two scrapes.
     pub(crate) async fn usage(self: &Arc<Self>) -> Result<Arc<Usage>, ApiError> {
         let mut latest = self.latest.subscribe();
-        let is_running = self.asked.lock().unwrap_or_else(PoisonError::into_inner).replace(Instant::now()).is_some();
+        let is_running = self.asked.lock().replace(Instant::now()).is_some();
         if !is_running {
             let sampler = Arc::clone(self);
             crate::task::spawn("resource-metrics", &self.stop, move || Arc::clone(&sampler).run());
@@ -81,7 +82,7 @@ impl Sampler {
             }
             self.latest.send_replace(Some(Arc::new(usage)));
             wait = PERIOD;
-            let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut asked = self.asked.lock();
             if asked.is_none_or(|at| at.elapsed() > IDLE_TIMEOUT) {
                 *asked = None;
                 self.latest.send_replace(None);

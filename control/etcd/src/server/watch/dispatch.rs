@@ -4,11 +4,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use async_stream::try_stream;
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
+use parking_lot::Mutex;
 use skep_store::{Event, Replica, Revision, StoreError, WatchBatch};
 use tokio::sync::{oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
@@ -19,7 +20,7 @@ pub(in crate::server) struct SharedDispatcher(Arc<Mutex<Weak<Dispatcher>>>);
 
 impl SharedDispatcher {
     pub(super) fn get(&self, store: &Arc<dyn Replica>) -> Arc<Dispatcher> {
-        let mut shared = lock(&self.0);
+        let mut shared = self.0.lock();
         let dispatcher = shared.upgrade().unwrap_or_else(|| Arc::new(Dispatcher::start(store)));
         *shared = Arc::downgrade(&dispatcher);
         dispatcher
@@ -113,7 +114,7 @@ impl Dispatcher {
 
     /// The revision up to which a watch has missed nothing, if it is idle.
     pub(super) fn idle_until(&self, interest: &Interest) -> Option<Revision> {
-        let mut idle = lock(&self.idle);
+        let mut idle = self.idle.lock();
         idle.sleepers(interest)?.contains_key(&interest.id).then_some(idle.reached)
     }
 
@@ -132,7 +133,7 @@ struct Watcher {
 impl Watcher {
     /// Makes the watch idle, unless the dispatcher has passed the next revision that it wants.
     fn rest(&self, next: Revision) -> Option<oneshot::Receiver<Wake>> {
-        let mut idle = lock(&self.idle);
+        let mut idle = self.idle.lock();
         if next <= idle.reached {
             return None;
         }
@@ -148,7 +149,7 @@ impl Watcher {
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        let mut idle = lock(&self.idle);
+        let mut idle = self.idle.lock();
         let Some(sleepers) = idle.sleepers(&self.interest) else { return };
         sleepers.remove(&self.interest.id);
         if sleepers.is_empty() {
@@ -202,14 +203,14 @@ impl Idle {
 /// Follows all changes of the store, and wakes watches.
 async fn follow(store: Arc<dyn Replica>, idle: Arc<Mutex<Idle>>, progressed: watch::Sender<()>) {
     loop {
-        let from = lock(&idle).reached + 1;
+        let from = idle.lock().reached + 1;
         let mut batches = store.watch(Bytes::new(), Some(Bytes::from_static(b"\0")), from);
         let error = loop {
             let batch = match batches.next().await {
                 Some(Ok(batch)) => Arc::new(batch),
                 end => break end.and_then(Result::err),
             };
-            let woken = lock(&idle).pass(&batch);
+            let woken = idle.lock().pass(&batch);
             for wake in woken {
                 // The watch may have ended.
                 let _ = wake.send(Wake::Changed(Arc::clone(&batch)));
@@ -218,9 +219,9 @@ async fn follow(store: Arc<dyn Replica>, idle: Arc<Mutex<Idle>>, progressed: wat
         };
         // Each watch gets the error from the store, if it concerns that watch.
         let Some(StoreError::Compacted { compact_revision }) = error else {
-            return lock(&idle).skip_to(Revision::MAX);
+            return idle.lock().skip_to(Revision::MAX);
         };
-        lock(&idle).skip_to(compact_revision);
+        idle.lock().skip_to(compact_revision);
     }
 }
 
@@ -234,10 +235,6 @@ fn key(event: &Event) -> &Bytes {
 /// `end` as in [`skep_store::Range`].
 fn is_within(key: &Bytes, start: &Bytes, end: Option<&Bytes>) -> bool {
     end.map_or(key == start, |end| key >= start && (key < end || end.as_ref() == b"\0"))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -257,15 +254,15 @@ mod tests {
         let mut wakes: Vec<_> = watchers.iter().zip(cases).map(|(one, (.., next))| one.rest(next).unwrap()).collect();
 
         let events = vec![Event::Delete { key: "b".into(), revision: 5, prev: None }];
-        drop(lock(&idle).pass(&WatchBatch { revision: 5, events }));
+        drop(idle.lock().pass(&WatchBatch { revision: 5, events }));
         let is_taken =
             |wake: &mut oneshot::Receiver<_>| matches!(wake.try_recv(), Err(oneshot::error::TryRecvError::Closed));
         assert_eq!(wakes.iter_mut().map(is_taken).collect::<Vec<_>>(), [true, false, false, false, true]);
 
-        lock(&idle).skip_to(9);
+        idle.lock().skip_to(9);
         assert!(matches!(wakes[2].try_recv(), Ok(Wake::Lost(5))));
         drop(watchers);
-        let idle = lock(&idle);
+        let idle = idle.lock();
         assert!(idle.single.is_empty() && idle.ranges.is_empty());
     }
 }

@@ -1,11 +1,12 @@
 //! The cluster's devices and their allocations, both stored in the API and in flight.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Once, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Once};
 
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
 use kube::ResourceExt as _;
+use parking_lot::{RwLock, RwLockReadGuard};
 use skep_dra::{Allocator, Error, Inventory};
 use skep_informer::{Informer, Watchable};
 use skep_kubernetes::resourceclaim::allocation;
@@ -75,10 +76,6 @@ impl Ledger {
         handle.watch::<K>();
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, Books> {
-        self.books.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Call it only when the informers are synced.
     pub(super) fn read(&self) -> RwLockReadGuard<'_, Books> {
         self.is_filled.call_once(|| {
@@ -87,26 +84,26 @@ impl Ledger {
             self.slices.all().iter().for_each(|slice| self.enter_slice(slice));
             self.rules.all().iter().for_each(|rule| self.enter_rule(rule));
         });
-        self.books.read().unwrap_or_else(PoisonError::into_inner)
+        self.books.read()
     }
 
     fn enter_class(&self, class: &DeviceClass) {
-        let (name, mut books) = (class.name_any(), self.write());
+        let (name, mut books) = (class.name_any(), self.books.write());
         books.inventory.set_class(&name, self.classes.get("", &name));
     }
 
     fn enter_slice(&self, slice: &ResourceSlice) {
-        let (name, mut books) = (slice.name_any(), self.write());
+        let (name, mut books) = (slice.name_any(), self.books.write());
         books.inventory.set_slice(&name, self.slices.get("", &name));
     }
 
     fn enter_rule(&self, rule: &DeviceTaintRule) {
-        let (name, mut books) = (rule.name_any(), self.write());
+        let (name, mut books) = (rule.name_any(), self.books.write());
         books.inventory.set_rule(&name, self.rules.get("", &name));
     }
 
     fn enter_claim(&self, claim: &ResourceClaim) {
-        let (uid, mut books) = (claim.uid().unwrap_or_default(), self.write());
+        let (uid, mut books) = (claim.uid().unwrap_or_default(), self.books.write());
         let (Books { inventory, in_flight }, latest) = (&mut *books, self.latest(claim));
         inventory.set_allocation(&uid, latest.as_deref().and_then(allocation).or(in_flight.get(&uid)));
         self.changes.send_replace(());
@@ -122,7 +119,7 @@ impl Ledger {
     pub(super) fn reserve(&self, allocator: &Allocator, node: &Node) -> Result<Vec<AllocationResult>, Error> {
         let chosen = allocator.allocate(&self.read().inventory, node)?;
         for (claim, allocation) in allocator.claims().iter().zip(&chosen) {
-            self.write().in_flight.insert(claim.uid().unwrap_or_default(), allocation.clone());
+            self.books.write().in_flight.insert(claim.uid().unwrap_or_default(), allocation.clone());
             self.enter_claim(claim);
         }
         Ok(chosen)
@@ -130,7 +127,7 @@ impl Ledger {
 
     /// Ends the reservation: from now on, only the claim's status determines its devices.
     pub(super) fn land(&self, claim: &ResourceClaim) {
-        self.write().in_flight.remove(&claim.uid().unwrap_or_default());
+        self.books.write().in_flight.remove(&claim.uid().unwrap_or_default());
         self.enter_claim(claim);
     }
 }

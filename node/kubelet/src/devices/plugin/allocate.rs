@@ -78,7 +78,7 @@ pub(super) fn needs(pod: &Pod) -> BTreeMap<String, usize> {
 impl Plugins {
     /// The health of a container's devices.
     pub(in crate::devices) fn statuses(&self, uid: &str, container: &str) -> Vec<ResourceStatus> {
-        let (assignments, resources) = (self.assignments.of(uid), self.resources());
+        let (assignments, resources) = (self.assignments.of(uid), self.resources.lock());
         let status = |Assignment { resource, ids, .. }: Assignment| {
             let devices = resources.get(&resource).filter(|held| held.plugin.is_ok()).map(|held| &held.devices);
             let health = |id: String| {
@@ -96,7 +96,7 @@ impl Plugins {
 
     /// A container's devices, for the pod resources API.
     pub(in crate::devices) fn container_devices(&self, uid: &str, container: &str) -> Vec<ContainerDevices> {
-        let (assignments, resources) = (self.assignments.of(uid), self.resources());
+        let (assignments, resources) = (self.assignments.of(uid), self.resources.lock());
         let own = assignments.iter().filter(|held| held.container == container);
         let ids = own.flat_map(|held| held.ids.iter().map(move |id| (&held.resource, id)));
         ids.flat_map(|(name, id)| describe(name, resources.get(name), id)).collect()
@@ -104,7 +104,7 @@ impl Plugins {
 
     /// The plugin of a resource and its healthy devices. `None` if no plugin has offered it.
     fn offer(&self, resource: &str) -> Option<Result<(Plugin, Ids), String>> {
-        let resources = self.resources();
+        let resources = self.resources.lock();
         let held = resources.get(resource)?;
         let plugin = held.plugin.clone().map_err(|_| format!("the device plugin of {resource} is not registered"));
         Some(plugin.map(|plugin| (plugin, held.healthy().cloned().collect())))

@@ -110,7 +110,7 @@ async fn follow(context: SharedContext, name: String, plugin: Plugin) {
             let devices: BTreeMap<_, _> =
                 list.devices.into_iter().map(|one| (one.id, one.health == "Healthy")).collect();
             let is_same = |held: &Resource| held.devices == devices && held.topology == topology;
-            if is_current && plugins.resources().get(&name).is_some_and(is_same) {
+            if is_current && plugins.resources.lock().get(&name).is_some_and(is_same) {
                 continue;
             }
             tracing::info!(resource = name, devices = devices.len(), "a device plugin listed its devices");

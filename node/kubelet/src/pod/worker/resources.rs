@@ -1,9 +1,10 @@
 //! The pod's requests and limits: desired, allocated and applied.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use parking_lot::{Mutex, MutexGuard};
 use skep_clock::TimestampExt as _;
 
 use super::super::mirror::{SEEN, SOURCE};
@@ -38,7 +39,7 @@ impl Resources {
     }
 
     pub(super) fn applied(&self) -> MutexGuard<'_, Applied> {
-        self.applied.lock().unwrap_or_else(PoisonError::into_inner)
+        self.applied.lock()
     }
 }
 

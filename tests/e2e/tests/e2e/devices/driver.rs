@@ -4,13 +4,14 @@
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use anyhow::Result;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use kube::Api;
+use parking_lot::Mutex;
 use serde_json::json;
 use skep_csi::registration::{self, InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse};
 use skep_devices::dra::dra_plugin_server::{DraPlugin, DraPluginServer};
@@ -108,7 +109,7 @@ impl Driver {
         let fresh = self.file(&claim.uid);
         fs::write(&fresh, spec.to_string())?;
         fs::rename(fresh, self.root.join(format!("cdi/{}.json", claim.uid)))?;
-        self.prepared.lock().unwrap().insert(claim.name.clone());
+        self.prepared.lock().insert(claim.name.clone());
         Ok(devices)
     }
 }
@@ -143,7 +144,7 @@ impl DraPlugin for Driver {
     async fn node_unprepare_resources(&self, request: Request<dra::Claims>) -> Answer<dra::UnprepareResponse> {
         let unprepare = |claim: dra::Claim| {
             let _gone = fs::remove_file(self.root.join(format!("cdi/{}.json", claim.uid)));
-            self.prepared.lock().unwrap().remove(&claim.name);
+            self.prepared.lock().remove(&claim.name);
             (claim.uid, dra::Unprepared::default())
         };
         Ok(Response::new(dra::UnprepareResponse {
