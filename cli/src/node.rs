@@ -118,10 +118,14 @@ fn report_readiness(manager: Option<Manager>) {
 
 /// Ends if the node's address changes, as by DHCP, and a new daemon can take over. Certificates,
 /// routes and the datapath all derive from that address.
-async fn follow_address(link: String, own: IpAddr, is_restarted: bool) -> anyhow::Error {
-    match crate::uplink::renumbered(&link, own).await {
-        Ok(new) if is_restarted => return anyhow!("the address of {link} changed from {own} to {new}; restarting"),
-        Ok(new) => tracing::error!(link, %own, %new, "the node's address changed; restart the node to use the new one"),
+async fn follow_address(interface: String, own: IpAddr, is_restarted: bool) -> anyhow::Error {
+    match crate::uplink::renumbered(&interface, own).await {
+        Ok(new) if is_restarted => {
+            return anyhow!("the address of {interface} changed from {own} to {new}; restarting");
+        }
+        Ok(new) => {
+            tracing::error!(interface, %own, %new, "the node's address changed; restart the node to use the new one")
+        }
         Err(error) => tracing::warn!(error = format!("{error:#}"), "changes of the node's address are not detected"),
     }
     std::future::pending().await
@@ -130,9 +134,9 @@ async fn follow_address(link: String, own: IpAddr, is_restarted: bool) -> anyhow
 async fn join_and_run(args: &Args, name: String, manager: Option<Manager>) -> Result<()> {
     let mut node = args.options()?;
     let detected =
-        node.links.first().cloned().zip(node.node_ips.first().copied()).filter(|_| args.node.detects_address());
+        node.interfaces.first().cloned().zip(node.node_ips.first().copied()).filter(|_| args.node.detects_address());
     let is_restarted = manager.is_some() && !node.teardown;
-    let renumbered = OptionFuture::from(detected.map(|(link, own)| follow_address(link, own, is_restarted)));
+    let renumbered = OptionFuture::from(detected.map(|(interface, own)| follow_address(interface, own, is_restarted)));
     report_readiness(manager);
     crate::pause::provide(&mut node)?;
     let options = args.identity(&node);

@@ -168,8 +168,9 @@ impl Args {
                 advertise
             }
             None => {
-                let link = uplink::default_link().context("set --advertise to an address that nodes can reach")?;
-                SocketAddr::from((uplink::address_of(&link)?, 6443))
+                let interface =
+                    uplink::default_interface().context("set --advertise to an address that nodes can reach")?;
+                SocketAddr::from((uplink::address_of(&interface)?, 6443))
             }
         };
         let store = self.store.options(&self.state_dir(), store_listen, &self.names)?;

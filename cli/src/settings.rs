@@ -340,7 +340,7 @@ pub(crate) struct Node {
     /// are open on all their addresses, including future ones [default: the default route's
     /// interface].
     #[arg(long = "interface", alias = "link", value_delimiter = ',', value_name = "NAME,…")]
-    link: Vec<String>,
+    interface: Vec<String>,
     /// Routing mode for pods on other nodes: native (direct routes) or vxlan (tunnel).
     #[arg(long, default_value_t = skep_noded::RoutingMode::Native)]
     routing: skep_noded::RoutingMode,
@@ -548,14 +548,15 @@ struct Dns {
 
 impl Node {
     /// Returns the node's external interfaces, its addresses, and whether pods outlive the daemon.
-    pub(crate) fn links_and_addresses(&self) -> Result<(Vec<String>, Vec<IpAddr>, bool)> {
-        let links = if self.link.is_empty() { vec![uplink::default_link()?] } else { self.link.clone() };
+    pub(crate) fn interfaces_and_addresses(&self) -> Result<(Vec<String>, Vec<IpAddr>, bool)> {
+        let interfaces =
+            if self.interface.is_empty() { vec![uplink::default_interface()?] } else { self.interface.clone() };
         let node_ips =
-            if self.node_ip.is_empty() { vec![uplink::address_of(&links[0])?] } else { self.node_ip.clone() };
+            if self.node_ip.is_empty() { vec![uplink::address_of(&interfaces[0])?] } else { self.node_ip.clone() };
         for ip in &node_ips {
             is_reached_from_pods("--node-ip", *ip).context("use the node's address on the first --interface")?;
         }
-        Ok((links, node_ips, self.keep))
+        Ok((interfaces, node_ips, self.keep))
     }
 
     /// Whether the node's address is whichever its interface has.
@@ -574,7 +575,7 @@ impl Node {
         state_dir: PathBuf,
         service_cidrs: &[IpNet],
     ) -> Result<skep_noded::Options> {
-        let (links, node_ips, keep) = self.links_and_addresses()?;
+        let (interfaces, node_ips, keep) = self.interfaces_and_addresses()?;
         let Dns { cluster_dns, cluster_domain, serve_dns, resolv_conf, stub_domains, fqdn_min_ttl } = &self.dns;
         let usual_dns = service_cidrs.first().and_then(skep_server::dns_address);
         let providers =
@@ -589,7 +590,7 @@ impl Node {
             name: name.to_owned(),
             state_dir,
             node_ips,
-            links,
+            interfaces,
             service_cidrs: one_of_each("--service-cidr", service_cidrs)?.to_vec(),
             kept_logs_bytes: self.kept_logs_mib.saturating_mul(1 << 20),
             images: self.images.clone(),

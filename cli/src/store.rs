@@ -289,7 +289,7 @@ struct SnapshotRow {
 }
 
 fn warn_without_hash(file: &std::path::Path) {
-    if file.metadata().is_ok_and(|held| !snapshot::has_hash(held.len())) {
+    if file.metadata().is_ok_and(|it| !snapshot::has_hash(it.len())) {
         eprintln!("warning: {} has no trailing hash; corruption cannot be detected", file.display());
     }
 }

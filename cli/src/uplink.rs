@@ -8,45 +8,45 @@ use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
 
 /// The interface of the default route. Prefers IPv4.
-pub(crate) fn default_link() -> Result<String> {
+pub(crate) fn default_interface() -> Result<String> {
     let routes = fs::read_to_string("/proc/thread-self/net/route").context("read the routes")?;
     // Without IPv6 in the kernel this file does not exist.
     let six = fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap_or_default();
-    let link = parse_default_link(&routes).or_else(|| parse_default_link_v6(&six));
-    link.context("no default route: set the node's interface with --interface")
+    let interface = parse_default_interface(&routes).or_else(|| parse_default_interface_v6(&six));
+    interface.context("no default route: set the node's interface with --interface")
 }
 
 /// A line of `/proc/net/route` is: interface, destination, gateway, flags, … For the default route,
 /// the destination is all zero.
-fn parse_default_link(routes: &str) -> Option<String> {
+fn parse_default_interface(routes: &str) -> Option<String> {
     routes.lines().skip(1).find_map(|line| {
         let mut fields = line.split_whitespace();
-        let (link, destination) = (fields.next()?, fields.next()?);
-        (destination == "00000000").then(|| link.to_owned())
+        let (interface, destination) = (fields.next()?, fields.next()?);
+        (destination == "00000000").then(|| interface.to_owned())
     })
 }
 
 /// A line of `/proc/net/ipv6_route` is: destination, prefix length, …, interface. For the default
 /// route, the destination is all zero. Unreachable routes name the loopback interface.
-fn parse_default_link_v6(routes: &str) -> Option<String> {
+fn parse_default_interface_v6(routes: &str) -> Option<String> {
     routes.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let link = fields.last().filter(|link| **link != "lo")?;
-        (fields[0].bytes().all(|byte| byte == b'0') && fields.get(1) == Some(&"00")).then(|| (*link).to_owned())
+        let interface = fields.last().filter(|interface| **interface != "lo")?;
+        (fields[0].bytes().all(|byte| byte == b'0') && fields.get(1) == Some(&"00")).then(|| (*interface).to_owned())
     })
 }
 
 /// A global address of an interface. Prefers IPv4.
-pub(crate) fn address_of(link: &str) -> Result<IpAddr> {
-    let own = getifaddrs().context("list interfaces")?.filter(|interface| interface.interface_name == link);
+pub(crate) fn address_of(interface: &str) -> Result<IpAddr> {
+    let own = getifaddrs().context("list interfaces")?.filter(|it| it.interface_name == interface);
     let mut own = own.peekable();
     ensure!(
         own.peek().is_some(),
-        "no such interface {link:?}: change --interface, or set the node's address with --node-ip"
+        "no such interface {interface:?}: change --interface, or set the node's address with --node-ip"
     );
     let addresses: Vec<IpAddr> = own.filter_map(|interface| ip(&interface.address?)).collect();
     let first = addresses.iter().find(|ip| ip.is_ipv4()).or(addresses.first());
-    first.copied().with_context(|| format!("interface {link} has no address: set one with --node-ip"))
+    first.copied().with_context(|| format!("interface {interface} has no address: set one with --node-ip"))
 }
 
 /// The interface that has an address.
@@ -56,15 +56,16 @@ pub(crate) fn owner_of(address: IpAddr) -> Option<String> {
 }
 
 /// Returns the new address of an interface, once it has replaced `own`.
-pub(crate) async fn renumbered(link: &str, own: IpAddr) -> Result<IpAddr> {
-    let uplinks = skep_cni::Uplinks::watch(None, vec![link.to_owned()]).await.context("watch the node's address")?;
+pub(crate) async fn renumbered(interface: &str, own: IpAddr) -> Result<IpAddr> {
+    let uplinks =
+        skep_cni::Uplinks::watch(None, vec![interface.to_owned()]).await.context("watch the node's address")?;
     let mut seen = uplinks.subscribe();
     loop {
         let addresses: Vec<IpAddr> = seen
             .borrow_and_update()
             .iter()
-            .filter(|link| !link.is_secondary)
-            .flat_map(|link| link.addresses.clone())
+            .filter(|interface| !interface.is_secondary)
+            .flat_map(|interface| interface.addresses.clone())
             .collect();
         if let Some(new) =
             addresses.iter().find(|new| new.is_ipv4() == own.is_ipv4()).filter(|_| !addresses.contains(&own))
@@ -82,7 +83,7 @@ fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use super::{address_of, parse_default_link, parse_default_link_v6};
+    use super::{address_of, parse_default_interface, parse_default_interface_v6};
 
     #[test]
     fn an_unknown_interface_is_reported() {
@@ -95,16 +96,16 @@ mod tests {
     fn ipv6_default_route_names_the_interface() {
         let zero = "0".repeat(32);
         let none = format!("{zero} 00 {zero} 00 {zero} ffffffff 00000001 00000000 00200200       lo\n");
-        assert_eq!(parse_default_link_v6(&none), None);
+        assert_eq!(parse_default_interface_v6(&none), None);
         let routes =
             format!("{none}fd00 40 {zero} eth1\n{zero} 00 {zero} 00 fe80 00000400 00000001 00000000 00000003 eth0\n");
-        assert_eq!(parse_default_link_v6(&routes).as_deref(), Some("eth0"));
+        assert_eq!(parse_default_interface_v6(&routes).as_deref(), Some("eth0"));
     }
 
     #[test]
     fn default_route_names_the_interface() {
         let routes = "Iface\tDestination\tGateway\neth1\t000012C6\t00000000\neth0\t00000000\t020012C6\n";
-        assert_eq!(parse_default_link(routes).as_deref(), Some("eth0"));
-        assert_eq!(parse_default_link("Iface\tDestination\n"), None);
+        assert_eq!(parse_default_interface(routes).as_deref(), Some("eth0"));
+        assert_eq!(parse_default_interface("Iface\tDestination\n"), None);
     }
 }

@@ -11,5 +11,11 @@ fn main() -> std::io::Result<()> {
         build = build.field_attribute(path, "#[serde(skip_serializing_if = \"Option::is_none\")]");
     }
     build = build.field_attribute("Counter.unavailable", "#[serde(skip_serializing_if = \"String::is_empty\")]");
+    // JSON keeps the names that older nodes and CLIs use.
+    for (field, name) in
+        [("Endpoint.interface", "link"), ("Neighbour.interface", "link"), ("Difference.actual", "held")]
+    {
+        build = build.field_attribute(format!(".skep.inspect.v1.{field}"), format!("#[serde(rename = {name:?})]"));
+    }
     build.compile_protos(&["proto/inspect.proto"], &["proto"])
 }

@@ -269,7 +269,7 @@ impl Run<'_> {
             return Ok(None);
         }
         let text = fs::read(&log).with_context(|| format!("read {}", log.display()))?;
-        let (outcome, reason) = suite::judge(&String::from_utf8_lossy(&text), ended_well);
+        let (outcome, reason) = suite::parse_outcome(&String::from_utf8_lossy(&text), ended_well);
         Ok(Some(Seen { test: test.to_owned(), outcome, seconds: started.elapsed().as_secs(), reason }))
     }
 

@@ -107,7 +107,7 @@ fn object() -> PathBuf {
 
 fn is_current() -> Result<bool> {
     let source = source()?;
-    Ok(fs::read_to_string(object().with_file_name("source")).is_ok_and(|held| held == source))
+    Ok(fs::read_to_string(object().with_file_name("source")).is_ok_and(|it| it == source))
 }
 
 /// Returns the digest of all sources, in `sha256sum` format.

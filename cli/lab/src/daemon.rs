@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use nix::sys::signal::Signal;
 use skep_guard::{Cgroup, Netns, Process, stopping};
-use skep_topology::LINK;
+use skep_topology::INTERFACE;
 use tempfile::TempDir;
 
 use crate::family::{Family, FamilyExt as _};
@@ -131,7 +131,7 @@ impl Drop for Running {
 
 fn skep(program: &Path, node: &Netns, cgroup: &Cgroup, dir: &Path) -> Command {
     let mut command = Command::new(program);
-    command.args(["node", "--only", "service-proxy", "--name", NODE_NAME, "--log", "warn", "--interface", LINK]);
+    command.args(["node", "--only", "service-proxy", "--name", NODE_NAME, "--log", "warn", "--interface", INTERFACE]);
     command.args(["--node-ip", &Family::Ipv4.node().to_string(), "--server", &Feed::url()]);
     command.arg("--netns").arg(node.path()).arg("--cgroup-root").arg(cgroup.path());
     // There are no pods of a container runtime.

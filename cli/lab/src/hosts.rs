@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use anyhow::{Result, ensure};
 use skep_bpf::Xdp;
 use skep_guard::{Cgroup, Netns};
-use skep_topology::{Cluster, LINK, OUTSIDE_V6, Offload, Plain, Setup, inside, set_offload, write_sysctl};
+use skep_topology::{Cluster, INTERFACE, OUTSIDE_V6, Offload, Plain, Setup, inside, set_offload, write_sysctl};
 
 use crate::family::{Family, FamilyExt as _};
 use crate::load::Server;
@@ -111,8 +111,8 @@ fn add_ipv6(plain: &Plain) -> Result<()> {
     let ip = |netns: &Netns, line: &str| netns.ip(&["-6"].into_iter().chain(line.split(' ')).collect::<Vec<_>>());
     for ((node, pods), (number, other)) in plain.nodes.iter().zip(&plain.pods).zip([(1, 2), (2, 1)]) {
         write_sysctl(node, "net/ipv6/conf/all/forwarding", "1")?;
-        ip(node, &format!("address add fe80::1{number}/64 dev {LINK} nodad"))?;
-        ip(node, &format!("address add fd00:77::1{number}/64 dev {LINK} nodad"))?;
+        ip(node, &format!("address add fe80::1{number}/64 dev {INTERFACE} nodad"))?;
+        ip(node, &format!("address add fd00:77::1{number}/64 dev {INTERFACE} nodad"))?;
         ip(node, &format!("route add fd00:42:{other}::/64 via fd00:77::1{other}"))?;
         for (pod, index) in pods.iter().zip(1..) {
             ip(node, &format!("address add fe80::1/64 dev veth{index} nodad"))?;
@@ -123,8 +123,8 @@ fn add_ipv6(plain: &Plain) -> Result<()> {
     }
     let first = Family::Ipv6.node();
     // A redirect would let packets from outside bypass the first node.
-    write_sysctl(&plain.outside, &format!("net/ipv6/conf/{LINK}/accept_redirects"), "0")?;
-    ip(&plain.outside, &format!("address add {OUTSIDE_V6}/64 dev {LINK} nodad"))?;
+    write_sysctl(&plain.outside, &format!("net/ipv6/conf/{INTERFACE}/accept_redirects"), "0")?;
+    ip(&plain.outside, &format!("address add {OUTSIDE_V6}/64 dev {INTERFACE} nodad"))?;
     ip(&plain.outside, &format!("route add {} via {first}", Family::Ipv6.cluster_cidr()))?;
     ip(&plain.nodes[1], &format!("route add {OUTSIDE_V6} via {first}"))
 }
@@ -133,6 +133,6 @@ fn add_ipv6(plain: &Plain) -> Result<()> {
 /// which XDP leaves to tcx.
 fn as_on_a_wire(outside: &Netns, other_node: &Netns) {
     for netns in [outside, other_node] {
-        set_offload(netns, LINK, Offload::Checksums, false);
+        set_offload(netns, INTERFACE, Offload::Checksums, false);
     }
 }

@@ -122,9 +122,9 @@ fn run(args: &Args) -> Result<ExitCode> {
                 Some(FailOn::Changed) => verdict.is_real(),
                 None => false,
             };
-            // A gate must not pass because nothing could be judged.
-            let is_judged = comparison.differences.iter().any(|row| row.verdict != Verdict::TooFew);
-            ensure!(fail_on.is_none() || is_judged, "--fail-on needs runs with at least four samples");
+            // A gate must not pass because nothing could be compared.
+            let has_verdict = comparison.differences.iter().any(|row| row.verdict != Verdict::TooFew);
+            ensure!(fail_on.is_none() || has_verdict, "--fail-on needs runs with at least four samples");
             if comparison.differences.iter().any(|row| fails(row.verdict)) {
                 return Ok(ExitCode::from(VERDICT_FAILED));
             }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use etherparse::PacketBuilder;
 use nix::net::if_::if_nametoindex;
-use skep_topology::{Cluster, LINK, OUTSIDE, OUTSIDE_V6};
+use skep_topology::{Cluster, INTERFACE, OUTSIDE, OUTSIDE_V6};
 
 use crate::subject::Subject;
 
@@ -23,11 +23,11 @@ pub(crate) fn time(cluster: &Cluster, subject: Subject, target: SocketAddr) -> R
     let (outside, inside) = if target.is_ipv4() { (OUTSIDE, pod.addresses[0]) } else { (OUTSIDE_V6, pod.addresses[1]) };
     let kernel = node.datapath().inspect();
     node.netns.enter(|| {
-        let (uplink, pod_link) = (if_nametoindex(LINK)?, pod.attachment.host_ifindex);
+        let (uplink, pod_interface) = (if_nametoindex(INTERFACE)?, pod.attachment.host_ifindex);
         let outside = frame([[2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]], outside, target)?;
         let inside = frame([pod.attachment.pod_mac.0, pod.attachment.host_mac.0], inside, target)?;
         let (link, ifindex, frame, forwarded) = match subject {
-            Subject::SkepPacket => (format!("pod_{pod_link}"), pod_link, inside, TC_ACT_REDIRECT),
+            Subject::SkepPacket => (format!("pod_{pod_interface}"), pod_interface, inside, TC_ACT_REDIRECT),
             Subject::SkepXdp => {
                 // tcx creates the flow.
                 kernel.test_run(&format!("host_ingress_{uplink}"), &mut outside.clone(), uplink)?;

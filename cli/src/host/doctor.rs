@@ -17,7 +17,7 @@ use serde::Serialize;
 use skep_cni::CniError;
 use skep_observe::v1;
 
-use self::paths::Exam;
+use self::paths::ProbeContext;
 use self::probe::Pod;
 use super::daemon::{Daemon, RUN_DIR};
 use super::machine::{Node, in_time};
@@ -115,10 +115,11 @@ async fn examine(machine: &Machine, node: &Node, args: Option<&Args>) -> Result<
         Ok(prepared) => prepared,
         Err(error) => return Ok(vec![Check::failed("new pod", &error, no_pod(&error))]),
     };
-    let exam = Exam::new(machine, node, &datapath, &pods, in_time(node.client()).await.map(|(_, version)| version));
-    let mut probes = exam.local();
+    let cx =
+        ProbeContext::new(machine, node, &datapath, &pods, in_time(node.client()).await.map(|(_, version)| version));
+    let mut probes = cx.local();
     if let Some(args) = args {
-        probes.extend(exam.remote(&choose_peers(&datapath.remotes, &node.options.name, &args.nodes)?, args.outside));
+        probes.extend(cx.remote(&choose_peers(&datapath.remotes, &node.options.name, &args.nodes)?, args.outside));
     }
     std::thread::scope(|scope| {
         let threads: Vec<_> = probes.into_iter().map(|probe| scope.spawn(probe)).collect();

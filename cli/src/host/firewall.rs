@@ -13,7 +13,7 @@ use skep_cni::{HOST_PREFIX, OVERLAY};
 use skep_httproute::PROXY_PORTS;
 use skep_noded::{Encryption, RoutingMode, wireguard_ports};
 
-use super::plan::{Consent, Plan};
+use super::plan::{Confirmation, Plan};
 use super::{Machine, Record, if_found, lock, output, remove, write};
 
 /// The commands that undo the changes to ufw and firewalld, as JSON.
@@ -27,7 +27,7 @@ pub(crate) struct Args {
     #[command(subcommand)]
     verb: Verb,
     #[command(flatten)]
-    consent: Consent,
+    confirmation: Confirmation,
 }
 
 #[derive(clap::Subcommand)]
@@ -88,7 +88,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     if plan.is_empty() {
         println!("Nothing to change in ufw, firewalld or nftables.");
-    } else if plan.propose(&args.consent)? {
+    } else if plan.propose(&args.confirmation)? {
         let _lock = lock()?;
         plan.apply()?;
     }
@@ -102,7 +102,7 @@ pub(super) fn plan_open(plan: &mut Plan<'_>, machine: &Machine) -> Result<()> {
         plan.add(format!("open the firewall: {apply}"), move || {
             execute(&apply)?;
             let mut all = recorded()?;
-            all.retain(|held| *held != undo);
+            all.retain(|it| *it != undo);
             all.push(undo);
             write(UNDO, serde_json::to_vec_pretty(&all)?.as_slice(), 0o644)
         });
@@ -169,9 +169,9 @@ impl Needs {
                 needs.ports.extend(wireguard_ports().map(Ports::udp));
                 needs.interfaces.push("skep-wg+".to_owned());
             }
-            needs.uplink = node.options.links.first().cloned().unwrap_or_default();
+            needs.uplink = node.options.interfaces.first().cloned().unwrap_or_default();
         } else {
-            needs.uplink = crate::uplink::default_link().unwrap_or_default();
+            needs.uplink = crate::uplink::default_interface().unwrap_or_default();
         }
         needs.ports.sort_unstable();
         needs.ports.dedup();
@@ -219,10 +219,10 @@ fn observe_firewalld(needs: &Needs) -> Result<Vec<Change>> {
     let mut changes = Vec::new();
     for (zone, noun) in [(zone.trim(), "port"), ("trusted", "interface")] {
         for command in ["firewall-cmd --permanent", "firewall-cmd"].map(|command| format!("{command} --zone={zone}")) {
-            let held = execute(&format!("{command} --list-{noun}s"))?;
-            let is_missing = |name: &&String| !held.split_whitespace().any(|held| held == *name);
+            let listed = execute(&format!("{command} --list-{noun}s"))?;
+            let is_missing = |name: &&String| !listed.split_whitespace().any(|it| it == *name);
             let missing: Vec<String> = match noun {
-                "port" => needs.ports.iter().flat_map(|ports| firewalld_lacks(*ports, &held)).collect(),
+                "port" => needs.ports.iter().flat_map(|ports| firewalld_lacks(*ports, &listed)).collect(),
                 _ => needs.interfaces.iter().filter(is_missing).cloned().collect(),
             };
             let line = |verb| missing.iter().fold(command.clone(), |line, one| format!("{line} --{verb}-{noun}={one}"));
@@ -232,17 +232,17 @@ fn observe_firewalld(needs: &Needs) -> Result<Vec<Change>> {
     Ok(changes)
 }
 
-/// The parts of `ports` that are not in `held`, such as `22/tcp 1025-65535/udp`. firewalld merges
+/// The parts of `ports` that are not in `listed`, such as `22/tcp 1025-65535/udp`. firewalld merges
 /// ranges, so adding and removing one that overlaps would close the operator's ports.
-fn firewalld_lacks(ports: Ports, held: &str) -> Vec<String> {
+fn firewalld_lacks(ports: Ports, listed: &str) -> Vec<String> {
     let parse = |word: &str| -> Option<RangeInclusive<u16>> {
         let numbers = word.strip_suffix(ports.protocol)?.strip_suffix('/')?;
         let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
         Some(first.parse().ok()?..=last.parse().ok()?)
     };
-    let held: Vec<_> = held.split_whitespace().filter_map(parse).collect();
+    let listed: Vec<_> = listed.split_whitespace().filter_map(parse).collect();
     let missing: Vec<u16> =
-        (ports.first..=ports.last).filter(|port| !held.iter().any(|one| one.contains(port))).collect();
+        (ports.first..=ports.last).filter(|port| !listed.iter().any(|one| one.contains(port))).collect();
     let runs = missing.chunk_by(|port, next| port + 1 == *next);
     let runs = runs.filter_map(|run| Some(Ports { first: *run.first()?, last: *run.last()?, ..ports }));
     runs.map(|run| format!("{}/{}", run.numbers('-'), run.protocol)).collect()

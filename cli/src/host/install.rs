@@ -15,7 +15,7 @@ use skep_server::{Token, TokenUse};
 use super::daemon::{Daemon, has_systemd};
 use super::environment::ProxyVariables;
 use super::machine::{Node, Server, Wait};
-use super::plan::{Consent, Plan};
+use super::plan::{Confirmation, Plan};
 use super::{
     BINARY, DIR, Machine, OWN_BINARY, RECORD, Record, USER, is_installed_binary, lock, open, output, user_exists, write,
 };
@@ -72,7 +72,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     wait: Wait,
     #[command(flatten)]
-    consent: Consent,
+    confirmation: Confirmation,
 }
 
 #[derive(clap::Subcommand)]
@@ -103,8 +103,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let earlier = Record::find()?;
     variables.restore()?;
     let record = args.record(earlier.as_ref())?;
-    let held = Path::new(config::PATH).exists().then_some(Path::new(config::PATH));
-    let source = args.config.as_deref().or(held);
+    let current = Path::new(config::PATH).exists().then_some(Path::new(config::PATH));
+    let source = args.config.as_deref().or(current);
     let given = source.map(Config::read).transpose()?.unwrap_or_default();
     let mut config = args.complete(given.clone(), &record)?;
     // An existing installation may refer to files that only root can access.
@@ -155,7 +155,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         args.plan_start(&mut plan, &machine, Daemon::Node, &node.options.state_dir);
     }
     println!("The settings are valid, and all preflight checks passed.");
-    if plan.propose(&args.consent)? {
+    if plan.propose(&args.confirmation)? {
         let _lock = lock()?;
         plan.apply().context("the installation is incomplete; repeat the command, or run `skep uninstall`")?;
         print_next_steps(&machine);

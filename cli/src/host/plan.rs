@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 
 /// Flags that decide whether a plan is applied.
 #[derive(clap::Args)]
-pub(super) struct Consent {
+pub(super) struct Confirmation {
     /// Do not prompt for confirmation.
     #[arg(long, short, global = true)]
     yes: bool,
@@ -36,13 +36,13 @@ impl<'a> Plan<'a> {
     }
 
     /// Prints the steps, and returns whether to apply them.
-    pub(super) fn propose(&self, consent: &Consent) -> Result<bool> {
+    pub(super) fn propose(&self, confirmation: &Confirmation) -> Result<bool> {
         println!("Plan:");
         for (index, (what, _)) in self.steps.iter().enumerate() {
             println!("  {}. {what}", index + 1);
         }
-        if consent.yes || consent.dry_run {
-            return Ok(consent.yes);
+        if confirmation.yes || confirmation.dry_run {
+            return Ok(confirmation.yes);
         }
         ensure!(std::io::stdin().is_terminal(), "cannot prompt without a terminal: add --yes");
         print!("Continue? [y/N] ");

@@ -110,9 +110,9 @@ async fn observe(machine: &Machine) -> Result<Vec<Finding>> {
         findings.push(finding("boot", Need::Soon, "without systemd, run `skep restart` after each boot"));
     }
     let now = Timestamp::now();
-    let mut certificate = |subject: &str, path: &Path, judge: fn(&str, Lifetime, Timestamp) -> Finding| {
+    let mut certificate = |subject: &str, path: &Path, check: fn(&str, Lifetime, Timestamp) -> Finding| {
         let lifetime = fs::read_to_string(path).map_err(anyhow::Error::from).and_then(|pem| Ok(Lifetime::of(&pem)?));
-        let found = lifetime.with_context(|| path.display().to_string()).map(|lifetime| judge(subject, lifetime, now));
+        let found = lifetime.with_context(|| path.display().to_string()).map(|lifetime| check(subject, lifetime, now));
         findings.push(or_failure(subject, found));
     };
     if let Some(server) = &machine.server {
@@ -173,12 +173,12 @@ fn observe_cache(state_dir: &Path) -> Finding {
 
 fn cache(summary: &CacheSummary, now: Timestamp) -> Finding {
     let CacheSummary { pods, secrets, config_maps, runtime_classes, incomplete_pods, .. } = summary;
-    let held =
+    let current =
         format!("pods: {pods}, Secrets: {secrets}, ConfigMaps: {config_maps}, RuntimeClasses: {runtime_classes}");
     let age = SignedDuration::from_secs(now.duration_since(summary.confirmed_at).as_secs().max(0));
     let (need, detail) = match summary.is_online && age < CACHE_AGE_MAX {
-        true => (Need::No, format!("up to date ({held})")),
-        false => (Need::Soon, format!("serving without the API, {age:#} old ({held})")),
+        true => (Need::No, format!("up to date ({current})")),
+        false => (Need::Soon, format!("serving without the API, {age:#} old ({current})")),
     };
     if incomplete_pods.is_empty() {
         return finding("cache", need, detail);
@@ -311,9 +311,9 @@ mod tests {
             let status = json!({"conditions": [{"type": "Ready", "status": ready}], "nodeInfo": info});
             skep_codec::from_value(json!({"metadata": {"name": name}, "status": status})).unwrap()
         };
-        let judge = |second| nodes(&[node("a", "True", "0.2.0"), second], "v1.37.0+skep.0.2.0").detail;
-        assert_eq!(judge(node("b", "True", "0.2.0")), "2 of 2 are ready");
-        assert_eq!(judge(node("b", "True", "0.1.0")), "version differs from this server: 1 of 2 (b)");
-        assert_eq!(judge(node("b", "Unknown", "0.2.0")), "not ready: 1 of 2 (b)");
+        let check = |second| nodes(&[node("a", "True", "0.2.0"), second], "v1.37.0+skep.0.2.0").detail;
+        assert_eq!(check(node("b", "True", "0.2.0")), "2 of 2 are ready");
+        assert_eq!(check(node("b", "True", "0.1.0")), "version differs from this server: 1 of 2 (b)");
+        assert_eq!(check(node("b", "Unknown", "0.2.0")), "not ready: 1 of 2 (b)");
     }
 }

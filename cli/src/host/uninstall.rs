@@ -11,7 +11,7 @@ use kube::api::DeleteParams;
 
 use super::daemon::{LOG_DIR, RUN_DIR};
 use super::machine::{Node, Server, in_time};
-use super::plan::{Consent, Plan};
+use super::plan::{Confirmation, Plan};
 use super::{DIR, Record, USER, firewall, if_found, interfaces, lock, output, remove, user_exists};
 use crate::settings::block_on;
 
@@ -26,7 +26,7 @@ const CNI_RESULTS: &str = "/var/lib/cni/results";
 Drain a node first. A server leaves its cluster; uninstalling the last one deletes the cluster's data.")]
 pub(crate) struct Args {
     #[command(flatten)]
-    consent: Consent,
+    confirmation: Confirmation,
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
@@ -77,7 +77,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         }
         [LOG_DIR, RUN_DIR, "/etc/skep", DIR].into_iter().try_for_each(remove)
     });
-    if plan.propose(&args.consent)? {
+    if plan.propose(&args.confirmation)? {
         let _lock = lock()?;
         plan.apply()?;
         println!("\nSkep is uninstalled.");

@@ -16,7 +16,7 @@ use semver::Version;
 
 use super::daemon::{Daemon, has_systemd};
 use super::machine::{Server, Wait, client};
-use super::plan::{Consent, Plan};
+use super::plan::{Confirmation, Plan};
 use super::{BINARY, Machine, OWN_BINARY, PREVIOUS, Record};
 use super::{drain, if_found, is_installed_binary, lock, open, output, remove, skep_version, version, write};
 use crate::settings::block_on;
@@ -57,7 +57,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     wait: Wait,
     #[command(flatten)]
-    consent: Consent,
+    confirmation: Confirmation,
     #[command(flatten)]
     all: cluster::Args,
 }
@@ -117,7 +117,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if !is_same || Path::new(SPARE).exists() {
         plan.add("keep the old binary for --rollback; roll back immediately if a step fails", || remove(SPARE));
     }
-    if !plan.propose(&args.consent)? {
+    if !plan.propose(&args.confirmation)? {
         return Ok(ExitCode::SUCCESS);
     }
     let mut outcome = plan.apply();

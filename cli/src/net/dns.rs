@@ -293,7 +293,7 @@ impl Position {
 /// Returns whether the output is still open.
 fn print(cx: &Context, args: &QueriesArgs, mut lines: Vec<Line<'_>>) -> Result<bool> {
     let domain = args.domain.as_deref().unwrap_or_default().to_ascii_lowercase();
-    let has_code = |held: &str| args.code.is_empty() || args.code.iter().any(|code| code.eq_ignore_ascii_case(held));
+    let has_code = |it: &str| args.code.is_empty() || args.code.iter().any(|code| code.eq_ignore_ascii_case(it));
     lines.retain(|line| line.query.answer.domain.contains(&domain) && has_code(&line.query.answer.code));
     lines.sort_by_key(|line| line.query.time_us);
     cx.out.lines(&cx.out.sorted(filtered(cx, lines)?)?, |Line { node, query }| {

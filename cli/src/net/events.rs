@@ -20,6 +20,7 @@ const MAPS: [&str; 14] = [
     "ENDPOINTS",
     "IPCACHE",
     "NODE_ADDRS",
+    // `INTERFACES`, by the name that older nodes know too.
     "LINKS",
     "ROUTE_MTU",
     "ANNOUNCED",
@@ -60,18 +61,18 @@ pub(super) async fn follow(cx: &Context, map: Option<&str>) -> Result<ExitCode> 
 }
 
 async fn poll(cx: &Context, maps: &[&str]) -> Result<ExitCode> {
-    let mut held = BTreeMap::<String, Entries>::new();
+    let mut previous = BTreeMap::<String, Entries>::new();
     loop {
         for (node, now) in cx.each(async |source| read(source, maps).await).await? {
             let shown = if cx.is_cluster() { node.as_str() } else { "" };
-            let events = held.get(&node).map(|held| compare(shown, held, &now)).unwrap_or_default();
+            let events = previous.get(&node).map(|it| compare(shown, it, &now)).unwrap_or_default();
             let line = |one: &Event| {
                 format!("{shown}  {:7}  {} {} = {}", one.event, one.map, one.key, one.value).trim_start().to_owned()
             };
             if !cx.out.lines(&events, line)? {
                 return Ok(ExitCode::SUCCESS);
             }
-            held.insert(node, now);
+            previous.insert(node, now);
         }
         tokio::time::sleep(INTERVAL).await;
     }
@@ -86,7 +87,7 @@ async fn read(source: &Source, maps: &[&str]) -> Result<Entries> {
     Ok(all)
 }
 
-fn compare(node: &str, held: &Entries, now: &Entries) -> Vec<Event> {
+fn compare(node: &str, previous: &Entries, now: &Entries) -> Vec<Event> {
     let event = |event, (map, key): &(String, String), value: &String| Event {
         node: node.to_owned(),
         event,
@@ -95,10 +96,10 @@ fn compare(node: &str, held: &Entries, now: &Entries) -> Vec<Event> {
         value: value.clone(),
     };
     let removed =
-        held.iter().filter(|(key, _)| !now.contains_key(*key)).map(|(key, value)| event("removed", key, value));
-    let others = now.iter().filter_map(|(key, value)| match held.get(key) {
+        previous.iter().filter(|(key, _)| !now.contains_key(*key)).map(|(key, value)| event("removed", key, value));
+    let others = now.iter().filter_map(|(key, value)| match previous.get(key) {
         None => Some(event("added", key, value)),
-        Some(held) if held != value => Some(event("changed", key, value)),
+        Some(previous) if previous != value => Some(event("changed", key, value)),
         Some(_) => None,
     });
     removed.chain(others).collect()

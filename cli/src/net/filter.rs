@@ -105,12 +105,12 @@ impl Filter {
         let is = |wanted: bool, found: &dyn Fn(&str, &Value) -> bool| !wanted || any(row, found);
         let service = self.service.as_deref().unwrap_or_default();
         is(self.service.is_some(), &|field, value| {
-            SERVICE_FIELDS.contains(&field) && value.as_str().is_some_and(|held| is_service(held, service))
+            SERVICE_FIELDS.contains(&field) && value.as_str().is_some_and(|it| is_service(it, service))
         }) && is(self.pod.is_some(), &|field, value| {
-            let Some((held, pod)) = value.as_str().zip(self.pod.as_deref()) else { return false };
-            (POD_FIELDS.contains(&field) && held == pod) || (WORKLOAD_FIELDS.contains(&field) && is_workload(held, pod))
+            let Some((name, pod)) = value.as_str().zip(self.pod.as_deref()) else { return false };
+            (POD_FIELDS.contains(&field) && name == pod) || (WORKLOAD_FIELDS.contains(&field) && is_workload(name, pod))
         }) && is(self.address.is_some(), &|_, value| {
-            self.address.is_some_and(|address| value.as_str().is_some_and(|held| is_address(held, address)))
+            self.address.is_some_and(|address| value.as_str().is_some_and(|it| is_address(it, address)))
         }) && is(self.port.is_some(), &|field, value| {
             field.ends_with("port") && value.as_u64() == self.port.map(u64::from)
         }) && self.selects(row)
@@ -127,17 +127,17 @@ fn any(value: &Value, fits: &dyn Fn(&str, &Value) -> bool) -> bool {
 }
 
 /// Whether a backend list belongs to a Service, or to one of its ports.
-pub(super) fn is_service(held: &str, wanted: &str) -> bool {
-    let held = port_name(held);
-    held == wanted || held.rsplit_once(':').is_some_and(|(service, _)| service == wanted)
+pub(super) fn is_service(name: &str, wanted: &str) -> bool {
+    let name = port_name(name);
+    name == wanted || name.rsplit_once(':').is_some_and(|(service, _)| service == wanted)
 }
 
-fn is_workload(held: &str, pod: &str) -> bool {
-    pod.starts_with(held) && skep_netmodel::workload(pod) == held
+fn is_workload(name: &str, pod: &str) -> bool {
+    pod.starts_with(name) && skep_netmodel::workload(pod) == name
 }
 
-fn is_address(held: &str, wanted: IpAddr) -> bool {
-    held.parse() == Ok(wanted) || held.parse::<IpNet>().is_ok_and(|prefix| prefix.contains(&wanted))
+fn is_address(text: &str, wanted: IpAddr) -> bool {
+    text.parse() == Ok(wanted) || text.parse::<IpNet>().is_ok_and(|prefix| prefix.contains(&wanted))
 }
 
 #[cfg(test)]

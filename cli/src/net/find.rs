@@ -25,7 +25,7 @@ pub(super) fn is_service_name(target: &str) -> bool {
 pub(super) fn backends(rows: Vec<v1::Backend>, target: &str) -> Vec<v1::Backend> {
     let is = |row: &v1::Backend| {
         is_service(&row.service, target)
-            || [&row.address, &row.pod].iter().any(|held| *held == target)
+            || [&row.address, &row.pod].iter().any(|it| *it == target)
             || row.row.to_string() == target
             || end(&row.address, row.port) == target
     };
@@ -39,7 +39,7 @@ pub(super) fn maglev(rows: Vec<v1::Maglev>, target: &str) -> Vec<v1::Maglev> {
 
 /// Selects by `ADDRESS`, `NAMESPACE/NAME`, or interface name.
 pub(super) fn endpoints(rows: Vec<v1::Endpoint>, target: &str) -> Vec<v1::Endpoint> {
-    rows.into_iter().filter(|row| row.address == target || row.pod == target || row.link == target).collect()
+    rows.into_iter().filter(|row| row.address == target || row.pod == target || row.interface == target).collect()
 }
 
 /// Selects by longest prefix match for `ADDRESS`, and by exact match for `PREFIX` and `NODE`.

@@ -63,8 +63,8 @@ impl Merger {
         for row in rows {
             let mut row = serde_json::to_value(row).context("encode as JSON")?;
             normalize::<T>(&mut row);
-            let (held, nodes) = self.rows.entry(key::<T>(&row)).or_default();
-            combine::<T>(held, row, false);
+            let (merged, nodes) = self.rows.entry(key::<T>(&row)).or_default();
+            combine::<T>(merged, row, false);
             if nodes.last() != Some(&index) {
                 nodes.push(index);
             }
@@ -173,27 +173,27 @@ fn key<T: Row>(value: &Value) -> String {
 }
 
 /// Adds a row to one with the same key.
-fn combine<T: Row>(held: &mut Value, new: Value, is_summed: bool) {
-    match (held, new) {
-        (Value::Object(held), Value::Object(new)) => {
+fn combine<T: Row>(merged: &mut Value, new: Value, is_summed: bool) {
+    match (merged, new) {
+        (Value::Object(merged), Value::Object(new)) => {
             for (name, value) in new {
                 let is_summed = is_summed || T::SUMMED.contains(&name.as_str());
-                combine::<T>(held.entry(name).or_insert(Value::Null), value, is_summed);
+                combine::<T>(merged.entry(name).or_insert(Value::Null), value, is_summed);
             }
         }
-        (Value::Array(held), Value::Array(new)) => {
-            held.resize(held.len().max(new.len()), Value::Null);
-            held.iter_mut().zip(new).for_each(|(held, new)| combine::<T>(held, new, is_summed));
+        (Value::Array(merged), Value::Array(new)) => {
+            merged.resize(merged.len().max(new.len()), Value::Null);
+            merged.iter_mut().zip(new).for_each(|(it, new)| combine::<T>(it, new, is_summed));
         }
-        (held, new) if is_summed && held.is_number() && new.is_number() => {
-            *held = match (held.as_u64(), new.as_u64()) {
+        (merged, new) if is_summed && merged.is_number() && new.is_number() => {
+            *merged = match (merged.as_u64(), new.as_u64()) {
                 (Some(a), Some(b)) => a.saturating_add(b).into(),
-                _ => (held.as_f64().unwrap_or_default() + new.as_f64().unwrap_or_default()).into(),
+                _ => (merged.as_f64().unwrap_or_default() + new.as_f64().unwrap_or_default()).into(),
             };
         }
-        (held, new) => {
-            if compare(held, &new) == Ordering::Less {
-                *held = new;
+        (merged, new) => {
+            if compare(merged, &new) == Ordering::Less {
+                *merged = new;
             }
         }
     }

@@ -139,7 +139,7 @@ impl Printer {
     }
 
     /// Whether the output is a single table, which remarks may follow.
-    pub(super) fn takes_remarks(&self) -> bool {
+    pub(super) fn allows_notes(&self) -> bool {
         matches!(self.format, Format::Table | Format::Wide) && self.last.is_none()
     }
 

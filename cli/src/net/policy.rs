@@ -72,7 +72,7 @@ pub(super) fn differences(rows: &[v1::Difference]) -> Text {
         return Text::Plain("no differences".to_owned());
     }
     let row =
-        |one: &v1::Difference| vec![one.table.clone(), one.key.clone(), or_dash(&one.desired), or_dash(&one.held)];
+        |one: &v1::Difference| vec![one.table.clone(), one.key.clone(), or_dash(&one.desired), or_dash(&one.actual)];
     table(&["TABLE", "KEY", "DESIRED", "ACTUAL"], rows.iter().map(row))
 }
 

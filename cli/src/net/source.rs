@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, bail};
 use futures::StreamExt as _;
 use serde::de::DeserializeOwned;
 use skep_observe::v1::inspect_client::InspectClient;
-use skep_observe::{Inspector, Surroundings, connect, explain, pin_dir, v1};
+use skep_observe::{ExplainContext, Inspector, connect, explain, pin_dir, v1};
 use tonic::transport::Channel;
 
 use super::archive::Archive;
@@ -101,7 +101,7 @@ impl Source {
                     destination: text("destination"),
                     without_socket: text("without_socket") == "true",
                 };
-                let answer = explain(kernel, &Surroundings::default(), &|_, _| Vec::new(), &request)?;
+                let answer = explain(kernel, &ExplainContext::default(), &|_, _| Vec::new(), &request)?;
                 serde_json::to_string(&answer).context("encode as JSON")
             }
             Source::Pins(_) if noun == "route" => {

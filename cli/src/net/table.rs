@@ -220,7 +220,7 @@ pub(super) fn endpoints(rows: &[v1::Endpoint]) -> Text {
         vec![
             one.address.clone(),
             or_dash(&one.pod),
-            or_dash(&one.link),
+            or_dash(&one.interface),
             one.ifindex.to_string(),
             one.pod_mac.clone(),
             one.id.to_string(),
@@ -292,7 +292,7 @@ pub(super) fn program_stats(rows: &[v1::Program]) -> Text {
 
 pub(super) fn neighbours(rows: &[v1::Neighbour]) -> Text {
     let row = |one: &v1::Neighbour| {
-        vec![one.address.clone(), or_dash(&one.link), or_dash(&one.mac), one.state.clone(), or_dash(&one.node)]
+        vec![one.address.clone(), or_dash(&one.interface), or_dash(&one.mac), one.state.clone(), or_dash(&one.node)]
     };
     table(&["ADDRESS", "INTERFACE", "MAC", "STATE", "NODE"], rows.iter().map(row))
 }
@@ -529,7 +529,7 @@ connect4  cgroup connect4 /skep     0  -               0"
         );
         let neighbour = v1::Neighbour {
             address: "192.0.2.7".to_owned(),
-            link: "eth0".to_owned(),
+            interface: "eth0".to_owned(),
             state: "FAILED".to_owned(),
             node: "b".to_owned(),
             ..v1::Neighbour::default()

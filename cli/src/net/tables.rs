@@ -123,7 +123,7 @@ pub(super) async fn service(cx: &Context, verb: &Service) -> Result<ExitCode> {
             let code = show_found(cx, "service", Some(target), &found, table::service_details)?;
             if found.rows.is_empty() {
                 eprintln!("skep: check the namespace (-n); headless and ExternalName Services exist only in DNS");
-            } else if cx.out.takes_remarks() {
+            } else if cx.out.allows_notes() {
                 super::check::diagnose(cx, &found.rows).await;
             }
             Ok(code)

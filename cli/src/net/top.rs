@@ -57,7 +57,7 @@ impl Drop for Terminal {
 /// There is no terminal, or no node answers the first request.
 pub(super) async fn run(cx: &Context, args: &TopArgs) -> Result<ExitCode> {
     ensure!(
-        stdout().is_terminal() && cx.out.takes_remarks(),
+        stdout().is_terminal() && cx.out.allows_notes(),
         "top requires a terminal, and has no -o or -w: use `skep net traffic` or `skep net service stats` instead"
     );
     show(cx, View { topic: Topic::Load(args.by), ..View::default() }).await
@@ -69,7 +69,7 @@ pub(super) async fn run(cx: &Context, args: &TopArgs) -> Result<ExitCode> {
 /// There is no terminal, or the first request fails.
 pub(super) async fn browse(cx: &Context, args: &BrowseArgs) -> Result<ExitCode> {
     ensure!(
-        stdout().is_terminal() && cx.out.takes_remarks(),
+        stdout().is_terminal() && cx.out.allows_notes(),
         "the map browser requires a terminal, and has no -o or -w: use `skep net map get` instead"
     );
     let Some(target) = args.target.as_deref() else { return show(cx, View::default()).await };

@@ -149,12 +149,12 @@ async fn remove(args: &super::Args, stop: CancellationToken) -> Result<()> {
 
 async fn serve(args: &super::Args, client: &Client, stop: &CancellationToken) -> Result<()> {
     let name = args.name()?;
-    let (links, node_ips, keep) = args.node.links_and_addresses()?;
+    let (interfaces, node_ips, keep) = args.node.interfaces_and_addresses()?;
     let options = skep_noded::ProxyOptions {
         state_dir: args.state_dir.clone().unwrap_or_else(|| default_state_dir(&name)),
         name,
         node_ips,
-        links,
+        interfaces,
         xdp: args.node.xdp,
         conntrack_max: args.node.conntrack_max,
         traffic_accounting: !args.node.no_traffic_accounting,

@@ -117,11 +117,11 @@ impl EventHandler for Remotes {
 
     fn changed(&self, key: &str, now: Option<&Cached>) {
         let now = now.and_then(|now| Remote::of(now.typed()?)).map(Arc::new);
-        let held = self.0.load();
-        if held.get(key) == now.as_ref() {
+        let remotes = self.0.load();
+        if remotes.get(key) == now.as_ref() {
             return;
         }
-        let mut all = HashMap::clone(&held);
+        let mut all = HashMap::clone(&remotes);
         match now {
             Some(now) => all.insert(key.into(), now),
             None => all.remove(key),
@@ -176,7 +176,7 @@ impl Aggregator {
 
     /// Drops the documents of deleted APIServices.
     fn retain_documents(&self, all: &[Arc<Remote>]) {
-        let mut held = self.documents.lock();
-        held.retain(|name, _| all.iter().any(|remote| remote.name == *name));
+        let mut documents = self.documents.lock();
+        documents.retain(|name, _| all.iter().any(|remote| remote.name == *name));
     }
 }

@@ -64,8 +64,8 @@ struct Queue {
 impl Queue {
     fn send(&self, event: Event) {
         let len = event.objects_len();
-        let held = self.bytes.fetch_add(len, Ordering::Relaxed);
-        if held + len > QUEUE_BYTES_MAX || self.events.try_send(event).is_err() {
+        let previous = self.bytes.fetch_add(len, Ordering::Relaxed);
+        if previous + len > QUEUE_BYTES_MAX || self.events.try_send(event).is_err() {
             self.bytes.fetch_sub(len, Ordering::Relaxed);
             dropped("buffered", 1);
         }

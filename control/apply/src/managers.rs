@@ -213,8 +213,8 @@ impl Managers {
             {
                 // The time of the newer entry is that of the last change.
                 let set = joined.set.union(&younger.set);
-                let held = self.0.remove(&bucket).map(|held| held.set).unwrap_or_default();
-                self.0.insert(bucket.clone(), Owned { set: set.union(&held), ..younger });
+                let current = self.0.remove(&bucket).map(|it| it.set).unwrap_or_default();
+                self.0.insert(bucket.clone(), Owned { set: set.union(&current), ..younger });
             }
             first.insert(version, bucket);
             excess -= 1;
@@ -304,10 +304,10 @@ mod tests {
                 "operation": "Apply", "time": time}))
         };
         let (early, late) = ("2026-01-02T03:04:05Z", "2026-01-02T03:04:06Z");
-        let held = [of("a", early, "f:spec"), of("b", early, "f:metadata")];
-        assert!(same_but_for_times(&held, &[of("b", early, "f:metadata"), of("a", late, "f:spec")]));
-        assert!(!same_but_for_times(&held, &[of("b", early, "f:spec"), of("a", late, "f:spec")]));
-        assert!(!same_but_for_times(&held, &held[..1]));
+        let current = [of("a", early, "f:spec"), of("b", early, "f:metadata")];
+        assert!(same_but_for_times(&current, &[of("b", early, "f:metadata"), of("a", late, "f:spec")]));
+        assert!(!same_but_for_times(&current, &[of("b", early, "f:spec"), of("a", late, "f:spec")]));
+        assert!(!same_but_for_times(&current, &current[..1]));
     }
 
     #[test]

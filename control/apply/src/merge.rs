@@ -151,8 +151,8 @@ impl Managers {
         set.subtract(&UNOWNED);
         if !set.is_empty() {
             let id = writer.id(Operation::Update, kind.api_version);
-            if let Some(held) = self.0.remove(&id) {
-                set = held.set.union(&set);
+            if let Some(current) = self.0.remove(&id) {
+                set = current.set.union(&set);
             }
             let owned = Owned { api_version: kind.api_version.to_owned(), set, time: writer.time() };
             self.0.insert(id, owned);

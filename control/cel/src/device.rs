@@ -113,9 +113,9 @@ fn by_domain<'a, T>(
     value: impl Fn(&'a T) -> Option<Val<'a>>,
 ) -> Val<'a> {
     let mut domains: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-    for (name, held) in named.into_iter().flatten() {
+    for (name, entry) in named.into_iter().flatten() {
         let (domain, name) = name.split_once('/').unwrap_or((driver, name));
-        domains.entry(domain).or_default().extend(value(held).map(|value| (text(name), value)));
+        domains.entry(domain).or_default().extend(value(entry).map(|value| (text(name), value)));
     }
     Val::Domains(Rc::new(domains.into_iter().map(|(domain, names)| (text(domain), Val::Map(Rc::new(names)))).collect()))
 }

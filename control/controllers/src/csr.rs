@@ -22,7 +22,7 @@ pub(crate) const NODE_PREFIX: &str = "system:node:";
 
 fn has_condition(csr: &CertificateSigningRequest, condition: &str) -> bool {
     let mut conditions = csr.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|held| held.type_ == condition && held.status == "True")
+    conditions.any(|it| it.type_ == condition && it.status == "True")
 }
 
 fn is_issued(csr: &CertificateSigningRequest) -> bool {

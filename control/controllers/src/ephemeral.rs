@@ -95,8 +95,8 @@ impl Reconciler for Controller {
         let Some(pod) = self.pods.get(key).filter(|pod| pod.metadata.deletion_timestamp.is_none()) else {
             return Ok(None);
         };
-        let held = |name: String| Some((name.clone(), self.claims.get(&ObjectKey::new(&key.namespace, &name))?));
-        let claims = pod_claims(&pod).filter_map(|claim| held(claim.name)).collect();
+        let current = |name: String| Some((name.clone(), self.claims.get(&ObjectKey::new(&key.namespace, &name))?));
+        let claims = pod_claims(&pod).filter_map(|claim| current(claim.name)).collect();
         Ok(Some(Observed { pod, claims }))
     }
 

@@ -54,7 +54,7 @@ fn is_token(secret: &Secret) -> bool {
 }
 
 fn annotation<'a>(secret: &'a Secret, key: &str) -> &'a str {
-    secret.metadata.annotations.as_ref().and_then(|held| held.get(key)).map(String::as_str).unwrap_or_default()
+    secret.metadata.annotations.as_ref().and_then(|it| it.get(key)).map(String::as_str).unwrap_or_default()
 }
 
 struct Controller {
@@ -93,7 +93,7 @@ fn plan(observed: &Observed) -> Plan {
     }
     let data = |key: &str| secret.data.as_ref().and_then(|data| data.get(key)).map(|value| value.0.as_slice());
     let trust = observed.trust.as_ref();
-    let token = data("token").is_none_or(|held| held.is_empty() || trust.is_some_and(|now| now.is_stale_token(held)));
+    let token = data("token").is_none_or(|it| it.is_empty() || trust.is_some_and(|now| now.is_stale_token(it)));
     let ca = trust.is_some_and(|trust| data("ca.crt") != Some(trust.ca_bundle.as_bytes()));
     let namespace = data("namespace").is_none_or(<[u8]>::is_empty);
     if token || ca || namespace || bound.is_empty() { Plan::Fill { token } } else { Plan::Nothing }

@@ -145,7 +145,7 @@ fn plan(Observed { service, is_offered }: &Observed, is_remote: bool) -> Plan {
 
 impl<P: Provider> Controller<P> {
     async fn set_finalizer(&self, service: &Service, is_wanted: bool) -> Result<(), Error> {
-        let others = service.finalizers().iter().map(String::as_str).filter(|held| *held != FINALIZER);
+        let others = service.finalizers().iter().map(String::as_str).filter(|it| *it != FINALIZER);
         let finalizers: Vec<&str> = others.chain(is_wanted.then_some(FINALIZER)).collect();
         let patch = json!({"metadata": {"resourceVersion": service.resource_version(), "finalizers": finalizers}});
         self.services.merge(service, &patch).await.map(drop)
@@ -158,7 +158,7 @@ impl<P: Provider> Controller<P> {
             None => ("True", "IPAllocated", format!("Assigned {}", names(given).join(", "))),
             Some(why) => ("False", "AllocationFailed", why.clone()),
         });
-        let shown = condition(service).map(|held| (held.status.as_str(), &held.message));
+        let shown = condition(service).map(|it| (it.status.as_str(), &it.message));
         if ingress(service) == given && shown == texts.as_ref().map(|(status, _, message)| (*status, message)) {
             return Ok(());
         }
@@ -266,12 +266,12 @@ mod tests {
                 providers.map(|(is_offered, remote)| plan(&Observed { service: service.clone(), is_offered }, remote));
             format!("{plans:?}")
         };
-        let held = json!({"ingress": [{"ip": "192.0.2.1"}]});
+        let current = json!({"ingress": [{"ip": "192.0.2.1"}]});
         let own = json!([{"type": CONDITION, "status": "True", "reason": "IPAllocated",
             "message": "Assigned 192.0.2.1", "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
-        let (none, ours) = (json!({}), json!({"loadBalancer": held, "conditions": own}));
+        let (none, ours) = (json!({}), json!({"loadBalancer": current, "conditions": own}));
         assert_eq!(planned("LoadBalancer", &none, &none), "[Ensure, Nothing, AddFinalizer]");
-        assert_eq!(planned("LoadBalancer", &none, &json!({"loadBalancer": held})), "[Nothing, Nothing, Nothing]");
+        assert_eq!(planned("LoadBalancer", &none, &json!({"loadBalancer": current})), "[Nothing, Nothing, Nothing]");
         assert_eq!(planned("LoadBalancer", &none, &ours), "[Ensure, Ensure, AddFinalizer]");
         assert_eq!(planned("ClusterIP", &none, &ours), "[Delete, Delete, Delete]");
         assert_eq!(planned("ClusterIP", &none, &none), "[Nothing, Nothing, Nothing]");

@@ -131,10 +131,10 @@ struct Observed<K> {
 fn plan<K: Protected>(observed: &Observed<K>) -> Option<Vec<String>> {
     let meta = observed.object.meta();
     let mut finalizers = meta.finalizers.clone().unwrap_or_default();
-    let held = finalizers.iter().any(|finalizer| finalizer == K::FINALIZER);
+    let has_finalizer = finalizers.iter().any(|finalizer| finalizer == K::FINALIZER);
     match meta.deletion_timestamp.is_some() {
-        false if !held => finalizers.push(K::FINALIZER.to_owned()),
-        true if held && !observed.is_in_use => finalizers.retain(|own| own != K::FINALIZER),
+        false if !has_finalizer => finalizers.push(K::FINALIZER.to_owned()),
+        true if has_finalizer && !observed.is_in_use => finalizers.retain(|own| own != K::FINALIZER),
         _ => return None,
     }
     Some(finalizers)
@@ -197,9 +197,9 @@ mod tests {
         };
         let own = "kubernetes.io/pvc-protection".to_owned();
         assert_eq!(planned(&claim(json!({})), Vec::new()), Some(vec![own.clone()]));
-        let held = json!({"finalizers": ["x/y", own]});
-        assert_eq!(planned(&claim(held.clone()), Vec::new()), None);
-        let mut deleting = held;
+        let current = json!({"finalizers": ["x/y", own]});
+        assert_eq!(planned(&claim(current.clone()), Vec::new()), None);
+        let mut deleting = current;
         deleting["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         let deleting = claim(deleting);
         assert_eq!(planned(&deleting, vec![pod("n")]), None);
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_held_while_it_is_bound() {
+    fn a_volume_is_protected_while_it_is_bound() {
         let volume = |phase: &str| -> Arc<PersistentVolume> {
             let meta = json!({
                 "name": "v", "finalizers": ["kubernetes.io/pv-protection"], "deletionTimestamp": "2026-01-01T00:00:00Z",

@@ -96,14 +96,14 @@ fn plan(observed: &Observed) -> Plan {
     let mut plan = Plan::default();
     for range in &observed.ranges {
         let mut finalizers = range.metadata.finalizers.clone().unwrap_or_default();
-        let held = finalizers.iter().any(|finalizer| finalizer == FINALIZER);
+        let has_finalizer = finalizers.iter().any(|finalizer| finalizer == FINALIZER);
         let change = match &range.metadata.deletion_timestamp {
-            None if !held => {
+            None if !has_finalizer => {
                 finalizers.push(FINALIZER.to_owned());
                 Change::Finalizers(finalizers)
             }
             None => Change::Ready(true),
-            Some(_) if !held => continue,
+            Some(_) if !has_finalizer => continue,
             Some(_) if is_needed(range, observed) => Change::Ready(false),
             Some(Time(since)) => {
                 let left = GRACE.saturating_sub(observed.now.duration_since(*since));
@@ -238,8 +238,8 @@ mod tests {
         let new = range("a", "10.0.0.0/24", &json!({"finalizers": ["x/y"]}), "Unknown");
         let all = Change::Finalizers(vec!["x/y".to_owned(), FINALIZER.to_owned()]);
         assert_eq!(planned(&[new], &[], now), (vec![all], None));
-        let held = range("a", "10.0.0.0/24", &json!({}), "Unknown");
-        assert_eq!(planned(&[held], &[], now), (vec![Change::Ready(true)], None));
+        let current = range("a", "10.0.0.0/24", &json!({}), "Unknown");
+        assert_eq!(planned(&[current], &[], now), (vec![Change::Ready(true)], None));
         assert_eq!(planned(&[range("a", "10.0.0.0/24", &json!({}), "True")], &[], now), (vec![], None));
     }
 

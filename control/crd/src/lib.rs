@@ -74,7 +74,7 @@ pub fn is_established(definition: &CustomResourceDefinition) -> bool {
 
 /// Whether two states of a definition yield the same resources.
 #[must_use]
-pub fn serves_alike(a: &CustomResourceDefinition, b: &CustomResourceDefinition) -> bool {
+pub fn serves_same_api(a: &CustomResourceDefinition, b: &CustomResourceDefinition) -> bool {
     let accepted = |definition: &CustomResourceDefinition| {
         definition.status.as_ref().and_then(|status| status.accepted_names.clone())
     };

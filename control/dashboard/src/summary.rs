@@ -16,13 +16,13 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use skep_informer::{ListWatch, RawObject, Representation, WatchEvent, list_and_watch};
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::fact::{Fact, Trouble};
+pub(crate) use self::fact::{Fact, Problem};
 
 /// Classifies an object. `None` if its bytes are not of the expected form.
-type Judge = fn(&RawObject) -> Option<Fact>;
+type Summarize = fn(&RawObject) -> Option<Fact>;
 
 /// Plural, path, field selector.
-const COUNTED: [(&str, &str, &str, Judge); 10] = [
+const COUNTED: [(&str, &str, &str, Summarize); 10] = [
     ("pods", "/api/v1/pods", "", fact::pod),
     ("nodes", "/api/v1/nodes", "", fact::node),
     ("deployments", "/apis/apps/v1/deployments", "", fact::workload),
@@ -60,7 +60,7 @@ impl Summary {
     pub(crate) fn start(client: &kube::Client, stop: &CancellationToken) -> Arc<Self> {
         let tallies = COUNTED.iter().map(|(plural, ..)| (*plural, RwLock::default())).collect();
         let summary = Arc::new(Self { tallies });
-        for (plural, path, selector, judge) in COUNTED {
+        for (plural, path, selector, summarize) in COUNTED {
             let watch = ListWatch { path: path.to_owned(), selector, representation: Representation::Object };
             let (summary, events) = (Arc::clone(&summary), list_and_watch(client.clone(), watch));
             let follow = async move {
@@ -69,7 +69,7 @@ impl Summary {
                     if let Some(tally) = summary.tallies.get(plural) {
                         // A panic leaves one object uncounted.
                         let _logged = skep_supervisor::catch(|| {
-                            tally.write().apply(event, judge);
+                            tally.write().apply(event, summarize);
                         });
                     }
                 }
@@ -97,14 +97,14 @@ impl Summary {
 
     /// Problems that have outlasted their grace period: their count, and the latest ones up to
     /// `most`.
-    pub(crate) fn troubles(
+    pub(crate) fn problems(
         &self,
         plural: &str,
         namespace: Option<&str>,
         now: Timestamp,
         most: usize,
-    ) -> (usize, Vec<(Key, Trouble)>) {
-        self.read(plural).map(|tally| tally.troubles(namespace, now, most)).unwrap_or_default()
+    ) -> (usize, Vec<(Key, Problem)>) {
+        self.read(plural).map(|tally| tally.problems(namespace, now, most)).unwrap_or_default()
     }
 
     /// Objects whose name, namespace or state contains a text, up to `most`. `wanted` is in lower
@@ -113,7 +113,7 @@ impl Summary {
         let tally = self.read(plural)?;
         let has = |text: &str| text.to_lowercase().contains(wanted);
         let matches = |(key, fact): &(&Key, &Fact)| {
-            let reason = fact.trouble.as_ref().is_some_and(|trouble| has(&trouble.reason));
+            let reason = fact.problem.as_ref().is_some_and(|problem| has(&problem.reason));
             namespace.is_none_or(|own| own == key.0) && (has(&key.1) || has(&key.0) || has(fact.class) || reason)
         };
         Some(tally.facts.iter().filter(matches).take(most).map(|(key, _)| key.clone()).collect())
@@ -127,7 +127,7 @@ impl Summary {
 }
 
 impl Tally {
-    fn troubles(&self, namespace: Option<&str>, now: Timestamp, most: usize) -> (usize, Vec<(Key, Trouble)>) {
+    fn problems(&self, namespace: Option<&str>, now: Timestamp, most: usize) -> (usize, Vec<(Key, Problem)>) {
         let (mut count, mut latest) = (0, Vec::new());
         for ((Reverse(since), key), grace_s) in &self.troubled {
             if namespace.is_some_and(|wanted| wanted != key.0) || !is_due(*since, *grace_s, now) {
@@ -135,15 +135,15 @@ impl Tally {
             }
             count += 1;
             if latest.len() < most
-                && let Some(trouble) = self.facts.get(key).and_then(|fact| fact.trouble.clone())
+                && let Some(problem) = self.facts.get(key).and_then(|fact| fact.problem.clone())
             {
-                latest.push((key.clone(), trouble));
+                latest.push((key.clone(), problem));
             }
         }
         (count, latest)
     }
 
-    fn apply(&mut self, event: WatchEvent, judge: Judge) {
+    fn apply(&mut self, event: WatchEvent, summarize: Summarize) {
         match event {
             WatchEvent::Init => self.listed = Some(BTreeSet::new()),
             WatchEvent::Apply(object) => {
@@ -151,7 +151,7 @@ impl Tally {
                 if let Some(listed) = &mut self.listed {
                     listed.insert(key.clone());
                 }
-                self.set(key, skep_supervisor::catch(|| judge(&object)).ok().flatten());
+                self.set(key, skep_supervisor::catch(|| summarize(&object)).ok().flatten());
             }
             WatchEvent::Delete(object) => self.set((object.namespace, object.name), None),
             WatchEvent::InitDone(_) => {
@@ -173,14 +173,14 @@ impl Tally {
                     self.counts.remove(&key.0);
                 }
             }
-            if let Some(trouble) = before.trouble {
-                self.troubled.remove(&(Reverse(trouble.since), key.clone()));
+            if let Some(problem) = before.problem {
+                self.troubled.remove(&(Reverse(problem.since), key.clone()));
             }
         }
         let Some(fact) = fact else { return };
         *self.counts.entry(key.0.clone()).or_default().entry(fact.class).or_default() += 1;
-        if let Some(trouble) = &fact.trouble {
-            self.troubled.insert((Reverse(trouble.since), key.clone()), trouble.grace_s);
+        if let Some(problem) = &fact.problem {
+            self.troubled.insert((Reverse(problem.since), key.clone()), problem.grace_s);
         }
         self.facts.insert(key, fact);
     }
@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn counts_follow_changes() {
         let mut tally = Tally::default();
-        let fact = |class, wrong| Some(Fact { class, trouble: Some(Trouble::default()).filter(|_| wrong) });
+        let fact = |class, wrong| Some(Fact { class, problem: Some(Problem::default()).filter(|_| wrong) });
         tally.set(key("a", "1"), fact("Running", false));
         tally.set(key("a", "2"), fact("Failing", true));
         tally.set(key("b", "1"), fact("Running", false));
@@ -218,14 +218,14 @@ mod tests {
         let (mut tally, now) = (Tally::default(), "2026-01-01T01:00:00Z".parse().unwrap());
         let since = |minute: usize| Some(format!("2026-01-01T00:{minute:02}:00Z").parse().unwrap());
         let fact =
-            |since, grace_s| Fact { class: "Failing", trouble: Some(Trouble { since, grace_s, ..Trouble::default() }) };
+            |since, grace_s| Fact { class: "Failing", problem: Some(Problem { since, grace_s, ..Problem::default() }) };
         for minute in 0..30 {
             tally.set(key("a", &minute.to_string()), Some(fact(since(minute), 0)));
         }
         tally.set(key("a", "soon"), Some(fact(since(59), 300)));
         tally.set(key("b", "old"), Some(fact(None, 0)));
         let told = |tally: &Tally, namespace| {
-            let (count, latest) = tally.troubles(namespace, now, 2);
+            let (count, latest) = tally.problems(namespace, now, 2);
             (count, latest.into_iter().map(|((_, name), _)| name).collect::<Vec<_>>())
         };
         assert_eq!(told(&tally, None), (31, vec!["29".to_owned(), "28".to_owned()]));

@@ -321,10 +321,10 @@ fn hand(mut hash: u64, queues: usize, size: usize) -> Vec<usize> {
         let mut card = usize::try_from(hash % left).unwrap_or_default();
         hash /= left;
         // Counts only the cards that are left.
-        for held in &hand {
-            card += usize::from(*held <= card);
+        for dealt in &hand {
+            card += usize::from(*dealt <= card);
         }
-        let place = hand.partition_point(|held| *held < card);
+        let place = hand.partition_point(|it| *it < card);
         hand.insert(place, card);
     }
     hand

@@ -48,7 +48,7 @@ enum Distinguisher {
 impl Schemas {
     /// Adds, replaces or (`None`) removes a schema.
     pub fn set(&mut self, name: &str, schema: Option<&FlowSchema>) {
-        self.0.retain(|held| *held.name != *name);
+        self.0.retain(|it| *it.name != *name);
         self.0.extend(schema.map(|schema| Schema::of(name, schema)));
         self.0.sort_by(|a, b| (a.precedence, &a.name).cmp(&(b.precedence, &b.name)));
     }
@@ -107,31 +107,31 @@ impl Schema {
 }
 
 fn has_or_all(values: &[String], value: &str) -> bool {
-    values.iter().any(|held| held == value || held == ALL)
+    values.iter().any(|it| it == value || it == ALL)
 }
 
 fn is_subject(subject: &Subject, user: UserInfo<'_>) -> bool {
-    let is = |held: &str, value: &str| held == ALL || held == value;
-    if let Some(held) = &subject.user {
-        return is(&held.name, user.name);
+    let is = |it: &str, value: &str| it == ALL || it == value;
+    if let Some(current) = &subject.user {
+        return is(&current.name, user.name);
     }
-    if let Some(held) = &subject.group {
-        return user.groups.iter().any(|group| is(&held.name, group));
+    if let Some(current) = &subject.group {
+        return user.groups.iter().any(|group| is(&current.name, group));
     }
-    subject.service_account.as_ref().is_some_and(|held| {
+    subject.service_account.as_ref().is_some_and(|it| {
         let account = user.name.strip_prefix("system:serviceaccount:").and_then(|account| account.split_once(':'));
-        account.is_some_and(|(namespace, name)| held.namespace == namespace && is(&held.name, name))
+        account.is_some_and(|(namespace, name)| it.namespace == namespace && is(&it.name, name))
     })
 }
 
 /// Unlike those of roles, these rules cover subresources only by their whole name or `*`.
 fn covers_resource(rule: &ResourcePolicyRule, action: &Action<'_>) -> bool {
     let Action::Resource { verb, group, resource, subresource, namespace, .. } = *action else { return false };
-    let is_resource = |held: &String| {
-        held == ALL
-            || match held.split_once('/') {
+    let is_resource = |it: &String| {
+        it == ALL
+            || match it.split_once('/') {
                 Some(both) => both == (resource, subresource),
-                None => subresource.is_empty() && held == resource,
+                None => subresource.is_empty() && it == resource,
             }
     };
     has_or_all(&rule.verbs, verb)
@@ -145,10 +145,10 @@ fn covers_resource(rule: &ResourcePolicyRule, action: &Action<'_>) -> bool {
 
 /// A path ends in `/*` to cover all below it.
 fn covers_path(rule: &NonResourcePolicyRule, verb: &str, path: &str) -> bool {
-    let is_path = |held: &String| {
-        held == ALL
-            || held == path
-            || held.strip_suffix(ALL).is_some_and(|start| start.ends_with('/') && path.starts_with(start))
+    let is_path = |it: &String| {
+        it == ALL
+            || it == path
+            || it.strip_suffix(ALL).is_some_and(|start| start.ends_with('/') && path.starts_with(start))
     };
     has_or_all(&rule.verbs, verb) && rule.non_resource_urls.iter().any(is_path)
 }

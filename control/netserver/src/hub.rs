@@ -21,7 +21,7 @@ use crate::state::State;
 const PACE_PER_NODE: Duration = Duration::from_micros(100);
 /// First updates that are being sent at a time. After a restart, all nodes ask at once.
 const SYNCS: PoolLimits = PoolLimits { permits: 16, tenant_permits: 1, tenant_waiters: 64 };
-const TURNS: PoolLimits = PoolLimits { permits: 1, tenant_permits: 1, tenant_waiters: usize::MAX };
+const POOL_LIMITS: PoolLimits = PoolLimits { permits: 1, tenant_permits: 1, tenant_waiters: usize::MAX };
 /// Network streams of one node on one server. Only the last is served; the others are those that it
 /// has not closed yet. Further ones are refused.
 #[doc(alias = "limit")]
@@ -38,7 +38,7 @@ pub(crate) struct Hub {
     /// An async lock, so that thousands of streams that wait for it block no worker.
     pub(crate) state: Mutex<State>,
     /// Admits one request at a time to `state`, so that changes and updates wait for at most one.
-    turns: FairPool,
+    pool: FairPool,
     /// The state's revision, and that of the last shared change.
     pub(crate) revision: watch::Sender<u64>,
     pub(crate) head: watch::Sender<u64>,
@@ -71,7 +71,7 @@ impl Default for Hub {
             serial,
             limits,
             syncs: FairPool::new(SYNCS),
-            turns: FairPool::new(TURNS),
+            pool: FairPool::new(POOL_LIMITS),
         }
     }
 }
@@ -96,7 +96,7 @@ impl Hub {
                 true => blocking(move || apply(&mut hub.state.blocking_lock())).await,
                 false => apply(&mut *self.state.lock().await),
             };
-            self.head.send_if_modified(|held| std::mem::replace(held, head) != head);
+            self.head.send_if_modified(|it| std::mem::replace(it, head) != head);
             self.revision.send_replace(revision);
             self.request_evaluation();
             is_live = true;
@@ -105,7 +105,7 @@ impl Hub {
 
     /// Reads the state in the turn of a namespace or a [node](tenant_of).
     pub(crate) async fn read<T>(&self, tenant: &str, read: impl FnOnce(&State) -> T) -> T {
-        let _turn = self.turns.acquire(tenant).await;
+        let _turn = self.pool.acquire(tenant).await;
         read(&*self.state.lock().await)
     }
 
@@ -117,7 +117,7 @@ impl Hub {
         let (entries, commit) = if state.followers.get(&node).filter(|it| it.serial == serial)?.needs_selectors() {
             drop(state);
             // Not behind the node's waits, which depend on it.
-            let (_turn, hub) = (self.turns.acquire(&format!("updates/{node}")).await, Arc::clone(&self));
+            let (_turn, hub) = (self.pool.acquire(&format!("updates/{node}")).await, Arc::clone(&self));
             blocking(move || hub.state.blocking_lock().flush(node, serial)).await?
         } else {
             state.flush(node, serial)?

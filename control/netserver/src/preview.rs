@@ -36,7 +36,7 @@ use crate::state::State;
 /// Further ones wait for their turn.
 #[doc(alias = "limit")]
 const PREVIEWS_MAX: usize = 3;
-const TURNS: PoolLimits = PoolLimits { permits: PREVIEWS_MAX, tenant_permits: 1, tenant_waiters: 64 };
+const POOL_LIMITS: PoolLimits = PoolLimits { permits: PREVIEWS_MAX, tenant_permits: 1, tenant_waiters: 64 };
 /// The nodes that a dry run of a policy asks for their connections. `skep net policy preview` asks
 /// all.
 #[doc(alias = "limit")]
@@ -60,7 +60,7 @@ pub(crate) struct Previewer {
     api: ApiServer,
     hub: Arc<Hub>,
     settings: Settings,
-    turns: FairPool,
+    pool: FairPool,
 }
 
 /// New and changed policies, as nodes would get them.
@@ -113,7 +113,7 @@ impl Candidates {
 
 impl Previewer {
     pub(crate) fn new(api: &ApiServer, hub: &Arc<Hub>, settings: Settings) -> Self {
-        Self { api: api.clone(), hub: Arc::clone(hub), settings, turns: FairPool::new(TURNS) }
+        Self { api: api.clone(), hub: Arc::clone(hub), settings, pool: FairPool::new(POOL_LIMITS) }
     }
 
     /// Decodes policies of any kind. The error says which one is invalid.
@@ -165,7 +165,7 @@ impl Previewer {
         timeout: Duration,
         work: impl FnOnce(Scene) -> T + Send + 'static,
     ) -> Option<T> {
-        let turn = timeout_at(query.deadline, self.turns.acquire(query.tenant())).await.ok()?.ok()?;
+        let turn = timeout_at(query.deadline, self.pool.acquire(query.tenant())).await.ok()?.ok()?;
         let server = self.api.caller(UserInfo::authenticated("system:apiserver", &["system:masters"]));
         let (flows, is_partial, notes) = observe(&self.hub, &server, query).await;
         let deadline = Instant::now().plus(timeout);
@@ -219,7 +219,7 @@ impl Previewer {
     async fn is_current(&self, new: &Candidates) -> bool {
         let entries = new.policies.iter().map(Streamed::entry).chain(new.cluster_policies.iter().map(Streamed::entry));
         for new in entries.collect::<Vec<_>>() {
-            let has = |state: &State| state.interest.policies_in(&new.namespace).any(|(_, held)| held.hash == new.hash);
+            let has = |state: &State| state.interest.policies_in(&new.namespace).any(|(_, it)| it.hash == new.hash);
             if !self.hub.read(&new.namespace, has).await {
                 return false;
             }
@@ -290,7 +290,7 @@ impl Scene {
                 (flow.connection.port, flow.connection.protocol.clone(), flow.connection.age_s);
             let (source, destination, direction) = (self.text(flow, 0), self.text(flow, 1), direction.to_string());
             let key = Denied { age_s: None, source, destination, port, protocol, direction };
-            latest.entry(key).and_modify(|held| *held = age_s.min(*held)).or_insert(age_s);
+            latest.entry(key).and_modify(|it| *it = age_s.min(*it)).or_insert(age_s);
         }
         let mut denied: Vec<Denied> = latest.into_iter().map(|(one, age_s)| Denied { age_s, ..one }).collect();
         denied.sort_unstable();

@@ -294,12 +294,12 @@ mod tests {
     async fn a_stream_that_is_no_longer_polled_keeps_no_lock() {
         let hub = Arc::new(Hub::default());
         let session = Session { hub: Arc::clone(&hub), node: 1, serial: 1, end: CancellationToken::new() };
-        let (held, mut updates) = (hub.state.lock().await, session.updates(Arc::default()));
+        let (guard, mut updates) = (hub.state.lock().await, session.updates(Arc::default()));
         for _ in 0..4 {
             assert!(poll!(updates.next()).is_pending());
             tokio::task::yield_now().await;
         }
-        drop(held);
+        drop(guard);
         timeout(OPEN_TIMEOUT, hub.read("other", |_| ())).await.unwrap();
     }
 
@@ -307,9 +307,10 @@ mod tests {
     async fn many_requests_of_one_node_do_not_come_before_anothers() {
         let (hub, order) = (Hub::default(), parking_lot::Mutex::new(String::new()));
         let read = async |tenant| hub.read(tenant, |_| order.lock().push_str(tenant)).await;
-        let (held, mut all) = (hub.state.lock().await, pin!(futures::future::join_all(["a", "a", "a", "b"].map(read))));
+        let (guard, mut all) =
+            (hub.state.lock().await, pin!(futures::future::join_all(["a", "a", "a", "b"].map(read))));
         assert!(poll!(&mut all).is_pending());
-        drop(held);
+        drop(guard);
         all.await;
         assert_eq!(*order.lock(), "abaa");
     }

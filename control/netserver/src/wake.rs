@@ -33,7 +33,8 @@ use crate::state::State;
 /// one namespace. Further ones wait for their turn.
 #[doc(alias = "limit")]
 const WAKES_AT_ONCE: usize = 16;
-const TURNS: PoolLimits = PoolLimits { permits: WAKES_AT_ONCE, tenant_permits: WAKES_AT_ONCE / 4, tenant_waiters: 256 };
+const POOL_LIMITS: PoolLimits =
+    PoolLimits { permits: WAKES_AT_ONCE, tenant_permits: WAKES_AT_ONCE / 4, tenant_waiters: 256 };
 /// For this many seconds after a wake, requests come from nodes that have not seen it yet.
 const JUST_AWAKE_S: std::ops::Range<i64> = 0..2;
 const ATTEMPTS_MAX: usize = 4;
@@ -41,7 +42,7 @@ const ATTEMPTS_MAX: usize = 4;
 pub(crate) struct Waker {
     client: Client,
     pod_ranges: Vec<IpNet>,
-    turns: FairPool,
+    pool: FairPool,
     results: Family<Labels, Counter>,
 }
 
@@ -61,7 +62,7 @@ impl Waker {
     pub(crate) fn new(client: Client, pod_ranges: Vec<IpNet>) -> Self {
         let help = "Requests of nodes to wake a Service, by result";
         let results = Component::ApiServer.registry().counters("skep_network_wake_requests", help);
-        Self { client, pod_ranges, turns: FairPool::new(TURNS), results }
+        Self { client, pod_ranges, pool: FairPool::new(POOL_LIMITS), results }
     }
 
     /// Returns whether the policies allow the connection.
@@ -76,7 +77,7 @@ impl Waker {
         let mut scene = hub.read(&tenant_of(node), |state| self.observe(state, node, request)).await?;
         let client = scene.as_ref().and_then(|scene| scene.client.as_ref());
         let tenant = client.map_or_else(|| format!("to/{}", request.namespace), |(namespace, _)| namespace.clone());
-        let turn = self.turns.acquire(&tenant).await.map_err(|full| Status::resource_exhausted(full.to_string()))?;
+        let turn = self.pool.acquire(&tenant).await.map_err(|full| Status::resource_exhausted(full.to_string()))?;
         let (turn, services) = (Arc::new(turn), Api::<Service>::namespaced(self.client.clone(), &request.namespace));
         let unavailable = |error: kube::Error| Status::unavailable(error.to_string());
         for _ in 0..ATTEMPTS_MAX {

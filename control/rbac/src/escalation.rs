@@ -6,11 +6,11 @@ use k8s_openapi::api::rbac::v1::PolicyRule;
 
 use crate::rule::{covers_path, covers_resource, has, has_or_all, list};
 
-/// The parts of `wanted` that `held` does not cover, each with one verb and one object.
+/// The parts of `wanted` that `granted` does not cover, each with one verb and one object.
 #[must_use]
-pub fn missing_rules(held: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
+pub fn missing_rules(granted: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
     let parts = wanted.iter().flat_map(parts);
-    parts.filter(|part| !held.iter().any(|rule| covers(rule, part))).collect()
+    parts.filter(|part| !granted.iter().any(|rule| covers(rule, part))).collect()
 }
 
 /// Splits a rule into rules with one verb, and one resource, name or path.
@@ -47,16 +47,16 @@ fn covers(rule: &PolicyRule, part: &PolicyRule) -> bool {
     let groups = list(&part.api_groups).iter().all(|group| has_or_all(list(&rule.api_groups), group));
     let resources = list(&part.resources).iter().all(|resource| {
         let (parent, below) = resource.split_once('/').unwrap_or((resource, ""));
-        list(&rule.resources).iter().any(|held| held == resource || covers_resource(held, parent, below))
+        list(&rule.resources).iter().any(|it| it == resource || covers_resource(it, parent, below))
     });
     let names = match (list(&rule.resource_names), list(&part.resource_names)) {
         ([], _) => true,
         (_, []) => list(&part.resources).is_empty(),
-        (held, wanted) => wanted.iter().all(|name| has(held, name)),
+        (granted, wanted) => wanted.iter().all(|name| has(granted, name)),
     };
     let urls = list(&part.non_resource_urls)
         .iter()
-        .all(|url| list(&rule.non_resource_urls).iter().any(|held| covers_path(held, url)));
+        .all(|url| list(&rule.non_resource_urls).iter().any(|it| covers_path(it, url)));
     verbs && groups && resources && names && urls
 }
 
@@ -69,14 +69,14 @@ pub fn compact(rules: &[PolicyRule]) -> Vec<PolicyRule> {
             && list(&rule.resources).len() == 1
             && list(&rule.resource_names).len() <= 1
             && list(&rule.non_resource_urls).is_empty();
-        let same = |held: &&mut PolicyRule| {
-            held.api_groups == rule.api_groups
-                && held.resources == rule.resources
-                && list(&held.resource_names) == list(&rule.resource_names)
-                && list(&held.non_resource_urls).is_empty()
+        let same = |it: &&mut PolicyRule| {
+            it.api_groups == rule.api_groups
+                && it.resources == rule.resources
+                && list(&it.resource_names) == list(&rule.resource_names)
+                && list(&it.non_resource_urls).is_empty()
         };
         match all.iter_mut().find(same) {
-            Some(held) if simple => held.verbs.extend(rule.verbs.iter().cloned()),
+            Some(current) if simple => current.verbs.extend(rule.verbs.iter().cloned()),
             _ => all.push(rule.clone()),
         }
     }
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn missing_rules_are_printed_as_upstream() {
-        let held: Vec<PolicyRule> = from_value(json!([
+        let granted: Vec<PolicyRule> = from_value(json!([
             {"apiGroups": ["apps"], "resources": ["*"], "verbs": ["get", "list"]},
             {"apiGroups": [""], "resources": ["secrets"], "resourceNames": ["a"], "verbs": ["*"]},
             {"nonResourceURLs": ["/api/*"], "verbs": ["get"]},
@@ -129,7 +129,7 @@ mod tests {
         ]))
         .unwrap();
         assert_eq!(
-            describe(&compact(&missing_rules(&held, &wanted))),
+            describe(&compact(&missing_rules(&granted, &wanted))),
             "{APIGroups:[\"\"], Resources:[\"secrets\"], ResourceNames:[\"b\"], Verbs:[\"get\"]}\n\
              {APIGroups:[\"\"], Resources:[\"secrets\"], Verbs:[\"get\"]}\n\
              {APIGroups:[\"apps\"], Resources:[\"deployments\"], Verbs:[\"update\" \"patch\"]}\n\

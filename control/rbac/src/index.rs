@@ -104,19 +104,19 @@ impl Binding {
             name: role.name.clone(),
         };
         let subjects = subjects.unwrap_or_default().iter();
-        let subjects = subjects.filter_map(|held| subject(held, namespace.as_deref())).collect();
+        let subjects = subjects.filter_map(|it| subject(it, namespace.as_deref())).collect();
         Self { namespace, name: name.unwrap_or_default(), role, subjects }
     }
 }
 
-fn subject(held: &rbac::Subject, namespace: Option<&str>) -> Option<Subject> {
-    match held.kind.as_str() {
-        "User" => Some(Subject::User(held.name.clone())),
-        "Group" => Some(Subject::Group(held.name.clone())),
+fn subject(current: &rbac::Subject, namespace: Option<&str>) -> Option<Subject> {
+    match current.kind.as_str() {
+        "User" => Some(Subject::User(current.name.clone())),
+        "Group" => Some(Subject::Group(current.name.clone())),
         SERVICE_ACCOUNT => {
-            let own = held.namespace.as_deref().filter(|namespace| !namespace.is_empty());
+            let own = current.namespace.as_deref().filter(|namespace| !namespace.is_empty());
             let namespace = own.or(namespace)?.to_owned();
-            Some(Subject::ServiceAccount { namespace, name: held.name.clone() })
+            Some(Subject::ServiceAccount { namespace, name: current.name.clone() })
         }
         _ => None,
     }
@@ -163,7 +163,7 @@ impl Scope {
             for subject in &old.subjects {
                 let (by, key) = self.by(subject);
                 if let Some(bound) = by.get_mut(&key) {
-                    bound.retain(|(held, _)| !Arc::ptr_eq(held, &old));
+                    bound.retain(|(it, _)| !Arc::ptr_eq(it, &old));
                     if bound.is_empty() {
                         by.remove(&key);
                     }
@@ -279,7 +279,7 @@ impl Index {
             }
             seen.push(Arc::as_ptr(binding));
             match self.roles.get(&binding.role) {
-                Some(held) => rules.extend(held.iter().cloned()),
+                Some(role_rules) => rules.extend(role_rules.iter().cloned()),
                 None => missing.push(RoleNotFound(binding.role.clone())),
             }
         }

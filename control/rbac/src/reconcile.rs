@@ -23,40 +23,40 @@ pub enum Repair<T> {
 }
 
 fn is_protected(meta: &ObjectMeta) -> bool {
-    meta.annotations.as_ref().and_then(|held| held.get(AUTOUPDATE)).is_some_and(|value| value == "false")
+    meta.annotations.as_ref().and_then(|it| it.get(AUTOUPDATE)).is_some_and(|value| value == "false")
 }
 
-fn add(held: &mut Option<BTreeMap<String, String>>, wanted: &Option<BTreeMap<String, String>>) {
+fn add(current: &mut Option<BTreeMap<String, String>>, wanted: &Option<BTreeMap<String, String>>) {
     for (key, value) in wanted.iter().flatten() {
-        held.get_or_insert_default().entry(key.clone()).or_insert_with(|| value.clone());
+        current.get_or_insert_default().entry(key.clone()).or_insert_with(|| value.clone());
     }
 }
 
-fn add_meta(held: &mut ObjectMeta, wanted: &ObjectMeta) {
-    add(&mut held.labels, &wanted.labels);
-    add(&mut held.annotations, &wanted.annotations);
+fn add_meta(current: &mut ObjectMeta, wanted: &ObjectMeta) {
+    add(&mut current.labels, &wanted.labels);
+    add(&mut current.annotations, &wanted.annotations);
 }
 
-fn add_rules(held: &mut Option<Vec<PolicyRule>>, wanted: &Option<Vec<PolicyRule>>) {
-    let now = held.clone().unwrap_or_default();
+fn add_rules(current: &mut Option<Vec<PolicyRule>>, wanted: &Option<Vec<PolicyRule>>) {
+    let now = current.clone().unwrap_or_default();
     for rule in wanted.iter().flatten() {
         if !missing_rules(&now, std::slice::from_ref(rule)).is_empty() {
-            held.get_or_insert_default().push(rule.clone());
+            current.get_or_insert_default().push(rule.clone());
         }
     }
 }
 
-fn done<T: PartialEq>(held: &T, repaired: T) -> Repair<T> {
-    if *held == repaired { Repair::Nothing } else { Repair::Update(repaired) }
+fn done<T: PartialEq>(current: &T, repaired: T) -> Repair<T> {
+    if *current == repaired { Repair::Nothing } else { Repair::Update(repaired) }
 }
 
 /// Compares a ClusterRole with the default.
 #[must_use]
-pub fn repair_cluster_role(held: &ClusterRole, wanted: &ClusterRole) -> Repair<ClusterRole> {
-    if is_protected(&held.metadata) {
+pub fn repair_cluster_role(current: &ClusterRole, wanted: &ClusterRole) -> Repair<ClusterRole> {
+    if is_protected(&current.metadata) {
         return Repair::Nothing;
     }
-    let mut role = held.clone();
+    let mut role = current.clone();
     add_meta(&mut role.metadata, &wanted.metadata);
     match &wanted.aggregation_rule {
         // The aggregation controller writes its rules.
@@ -71,25 +71,25 @@ pub fn repair_cluster_role(held: &ClusterRole, wanted: &ClusterRole) -> Repair<C
         }
         None => add_rules(&mut role.rules, &wanted.rules),
     }
-    done(held, role)
+    done(current, role)
 }
 
 /// Compares a Role with the default.
 #[must_use]
-pub fn repair_role(held: &Role, wanted: &Role) -> Repair<Role> {
-    if is_protected(&held.metadata) {
+pub fn repair_role(current: &Role, wanted: &Role) -> Repair<Role> {
+    if is_protected(&current.metadata) {
         return Repair::Nothing;
     }
-    let mut role = held.clone();
+    let mut role = current.clone();
     add_meta(&mut role.metadata, &wanted.metadata);
     add_rules(&mut role.rules, &wanted.rules);
-    done(held, role)
+    done(current, role)
 }
 
-fn add_subjects(held: &mut Option<Vec<Subject>>, wanted: &Option<Vec<Subject>>) {
+fn add_subjects(current: &mut Option<Vec<Subject>>, wanted: &Option<Vec<Subject>>) {
     for subject in wanted.iter().flatten() {
-        if !held.iter().flatten().any(|known| known == subject) {
-            held.get_or_insert_default().push(subject.clone());
+        if !current.iter().flatten().any(|known| known == subject) {
+            current.get_or_insert_default().push(subject.clone());
         }
     }
 }
@@ -114,8 +114,8 @@ impl AnyBinding for RoleBinding {
 
 /// Compares a binding with the default.
 #[must_use]
-pub fn repair_binding<B: AnyBinding>(held: &B, wanted: &B) -> Repair<B> {
-    let (mut binding, mut complete) = (held.clone(), wanted.clone());
+pub fn repair_binding<B: AnyBinding>(current: &B, wanted: &B) -> Repair<B> {
+    let (mut binding, mut complete) = (current.clone(), wanted.clone());
     let (meta, role, subjects) = binding.parts();
     let (wanted_meta, wanted_role, wanted_subjects) = complete.parts();
     if is_protected(meta) {
@@ -126,7 +126,7 @@ pub fn repair_binding<B: AnyBinding>(held: &B, wanted: &B) -> Repair<B> {
     }
     add_meta(meta, wanted_meta);
     add_subjects(subjects, wanted_subjects);
-    done(held, binding)
+    done(current, binding)
 }
 
 #[cfg(test)]
@@ -141,26 +141,26 @@ mod tests {
     #[test]
     fn missing_rules_are_added_and_additional_ones_stay() {
         let wanted = find("system:basic-user");
-        let mut held = wanted.clone();
-        assert_eq!(repair_cluster_role(&held, &wanted), Repair::Nothing);
+        let mut current = wanted.clone();
+        assert_eq!(repair_cluster_role(&current, &wanted), Repair::Nothing);
         let own = PolicyRule { verbs: vec!["x".to_owned()], ..PolicyRule::default() };
-        held.rules = Some(vec![own.clone()]);
-        held.metadata.labels = None;
-        let Repair::Update(repaired) = repair_cluster_role(&held, &wanted) else { panic!("not repaired") };
+        current.rules = Some(vec![own.clone()]);
+        current.metadata.labels = None;
+        let Repair::Update(repaired) = repair_cluster_role(&current, &wanted) else { panic!("not repaired") };
         assert_eq!(repaired.rules.as_ref().map(Vec::len), Some(3));
         assert_eq!(repaired.rules.unwrap()[0], own);
         assert_eq!(repaired.metadata.labels, wanted.metadata.labels);
-        held.metadata.annotations.get_or_insert_default().insert(AUTOUPDATE.to_owned(), "false".to_owned());
-        assert_eq!(repair_cluster_role(&held, &wanted), Repair::Nothing);
+        current.metadata.annotations.get_or_insert_default().insert(AUTOUPDATE.to_owned(), "false".to_owned());
+        assert_eq!(repair_cluster_role(&current, &wanted), Repair::Nothing);
     }
 
     #[test]
     fn bindings_get_missing_subjects_and_the_default_role() {
         let wanted = cluster_role_bindings().remove(0);
-        let mut held = wanted.clone();
-        held.subjects = None;
-        assert_eq!(repair_binding(&held, &wanted), Repair::Update(wanted.clone()));
-        held.role_ref.name = "another".to_owned();
-        assert_eq!(repair_binding(&held, &wanted), Repair::Recreate(wanted));
+        let mut current = wanted.clone();
+        current.subjects = None;
+        assert_eq!(repair_binding(&current, &wanted), Repair::Update(wanted.clone()));
+        current.role_ref.name = "another".to_owned();
+        assert_eq!(repair_binding(&current, &wanted), Repair::Recreate(wanted));
     }
 }

@@ -12,11 +12,11 @@ pub(crate) fn list(values: &Option<Vec<String>>) -> &[String] {
 }
 
 pub(crate) fn has(values: &[String], value: &str) -> bool {
-    values.iter().any(|held| held == value)
+    values.iter().any(|it| it == value)
 }
 
 pub(crate) fn has_or_all(values: &[String], value: &str) -> bool {
-    values.iter().any(|held| held == value || held == ALL)
+    values.iter().any(|it| it == value || it == ALL)
 }
 
 /// Whether a rule allows an action.
@@ -26,20 +26,20 @@ pub fn allows(rule: &PolicyRule, action: &Action<'_>) -> bool {
         Action::Resource { verb, group, resource, subresource, name, .. } => {
             has_or_all(&rule.verbs, verb)
                 && has_or_all(list(&rule.api_groups), group)
-                && list(&rule.resources).iter().any(|held| covers_resource(held, resource, subresource))
+                && list(&rule.resources).iter().any(|it| covers_resource(it, resource, subresource))
                 && (list(&rule.resource_names).is_empty() || has(list(&rule.resource_names), name.unwrap_or_default()))
         }
         Action::Path { verb, path } => {
-            has_or_all(&rule.verbs, verb) && list(&rule.non_resource_urls).iter().any(|held| covers_path(held, path))
+            has_or_all(&rule.verbs, verb) && list(&rule.non_resource_urls).iter().any(|it| covers_path(it, path))
         }
     }
 }
 
 /// Matches `pods`, `pods/log`, `*/scale` or `*`.
-pub(crate) fn covers_resource(held: &str, resource: &str, subresource: &str) -> bool {
-    match held.split_once('/') {
+pub(crate) fn covers_resource(granted: &str, resource: &str, subresource: &str) -> bool {
+    match granted.split_once('/') {
         // A resource can be a signer's name, which has a slash.
-        _ if held == ALL || (held == resource && subresource.is_empty()) => true,
+        _ if granted == ALL || (granted == resource && subresource.is_empty()) => true,
         None => false,
         Some((parent, below)) => {
             !subresource.is_empty() && below == subresource && (parent == ALL || parent == resource)
@@ -48,8 +48,8 @@ pub(crate) fn covers_resource(held: &str, resource: &str, subresource: &str) -> 
 }
 
 /// Matches a whole path, or a prefix that ends in `*`.
-pub(crate) fn covers_path(held: &str, path: &str) -> bool {
-    held == path || held.strip_suffix(ALL).is_some_and(|start| path.starts_with(start.trim_end_matches('*')))
+pub(crate) fn covers_path(granted: &str, path: &str) -> bool {
+    granted == path || granted.strip_suffix(ALL).is_some_and(|start| path.starts_with(start.trim_end_matches('*')))
 }
 
 /// The rules of an aggregated role: those of all selected roles in order, without duplicates.

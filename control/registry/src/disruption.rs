@@ -123,13 +123,13 @@ mod tests {
 
     #[test]
     fn budget_refuses_when_no_disruption_is_left() {
-        let mut held = budget(
+        let mut current = budget(
             &json!({"observedGeneration": 2, "disruptionsAllowed": 1, "desiredHealthy": 2, "currentHealthy": 3}),
         );
-        check_and_decrement(&mut held, "p", Timestamp::UNIX_EPOCH).unwrap();
-        assert!(held.status.as_ref().unwrap().disrupted_pods.as_ref().unwrap().contains_key("p"));
+        check_and_decrement(&mut current, "p", Timestamp::UNIX_EPOCH).unwrap();
+        assert!(current.status.as_ref().unwrap().disrupted_pods.as_ref().unwrap().contains_key("p"));
         assert_eq!(
-            check_and_decrement(&mut held, "q", Timestamp::UNIX_EPOCH),
+            check_and_decrement(&mut current, "q", Timestamp::UNIX_EPOCH),
             Err(DisruptionError::Exhausted(
                 "The disruption budget b needs 2 healthy pods and has 3 currently".to_owned()
             ))
@@ -149,11 +149,11 @@ mod tests {
     #[test]
     fn pods_that_do_not_run_can_be_evicted() {
         assert!(!can_ignore_pdb(&pod("Running", "True")) && can_ignore_pdb(&pod("Pending", "False")));
-        let held = budget(&json!({"desiredHealthy": 1, "currentHealthy": 1}));
-        assert!(covers_pod(&held, &pod("Running", "True")));
+        let current = budget(&json!({"desiredHealthy": 1, "currentHealthy": 1}));
+        assert!(covers_pod(&current, &pod("Running", "True")));
         assert!(
-            can_evict_unhealthy(&held, &pod("Running", "False"))
-                && !can_evict_unhealthy(&held, &pod("Running", "True"))
+            can_evict_unhealthy(&current, &pod("Running", "False"))
+                && !can_evict_unhealthy(&current, &pod("Running", "True"))
         );
         let short = budget(&json!({"desiredHealthy": 2, "currentHealthy": 1}));
         assert!(!can_evict_unhealthy(&short, &pod("Running", "False")));

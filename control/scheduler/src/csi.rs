@@ -61,12 +61,12 @@ impl CsiDrivers {
     /// The volume of a claim, or the one that its class will create.
     fn volume(&self, claim: &str) -> Option<CsiVolume> {
         let (namespace, name) = claim.split_once('/')?;
-        let held = self.claims.get(namespace, name)?;
-        if let Some(volume) = volume_name(&held).and_then(|volume| self.volumes.get("", volume)) {
+        let current = self.claims.get(namespace, name)?;
+        if let Some(volume) = volume_name(&current).and_then(|volume| self.volumes.get("", volume)) {
             let csi = volume.spec.as_ref()?.csi.as_ref()?;
             return Some(CsiVolume { driver: csi.driver.clone(), handle: csi.volume_handle.clone() });
         }
-        let class = self.classes.get("", claim_class(&held)?)?;
+        let class = self.classes.get("", claim_class(&current)?)?;
         Some(CsiVolume { driver: class.provisioner.clone(), handle: claim.to_owned() })
     }
 
@@ -84,12 +84,13 @@ impl CsiDrivers {
 
     /// Whether these volumes would exceed a driver's attach limit on the node.
     pub(crate) fn is_full(&self, node: &NodeInfo, wanted: &BTreeSet<CsiVolume>) -> bool {
-        let Some(held) = Some(node.name()).filter(|_| !wanted.is_empty()).and_then(|name| self.nodes.get("", name))
+        let Some(csi_node) = Some(node.name()).filter(|_| !wanted.is_empty()).and_then(|name| self.nodes.get("", name))
         else {
             return false;
         };
         let mut limits: BTreeMap<&str, usize> = BTreeMap::new();
-        for driver in held.spec.drivers.iter().filter(|driver| wanted.iter().any(|volume| volume.driver == driver.name))
+        for driver in
+            csi_node.spec.drivers.iter().filter(|driver| wanted.iter().any(|volume| volume.driver == driver.name))
         {
             let count = driver.allocatable.as_ref().and_then(|allocatable| usize::try_from(allocatable.count?).ok());
             limits.extend(count.map(|count| (driver.name.as_str(), count)));
@@ -110,8 +111,8 @@ impl CsiDrivers {
             return true;
         }
         let name = node.metadata.name.as_deref().unwrap_or_default();
-        let held = self.nodes.get("", name);
-        let mut drivers = held.iter().flat_map(|held| &held.spec.drivers);
+        let csi_node = self.nodes.get("", name);
+        let mut drivers = csi_node.iter().flat_map(|it| &it.spec.drivers);
         let driver = drivers.find(|driver| driver.name == class.provisioner);
         let none = BTreeMap::new();
         let labels = node.metadata.labels.as_ref().unwrap_or(&none);

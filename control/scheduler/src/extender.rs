@@ -47,7 +47,7 @@ impl Extenders {
     }
 
     /// Whether any of them filters or scores nodes for a pod.
-    pub(crate) fn judge_nodes_of(&self, pod: &PodInfo) -> bool {
+    pub(crate) fn filter_or_prioritize(&self, pod: &PodInfo) -> bool {
         self.of(pod, |config| &config.filter_verb)
             .chain(self.of(pod, |config| &config.prioritize_verb))
             .next()
@@ -55,7 +55,11 @@ impl Extenders {
     }
 
     /// Calls the extenders to filter and score nodes. An extender that fails to score is skipped.
-    pub(crate) async fn judge(&self, pod: &PodInfo, mut nodes: Vec<String>) -> Result<Extended, String> {
+    pub(crate) async fn filter_and_prioritize(
+        &self,
+        pod: &PodInfo,
+        mut nodes: Vec<String>,
+    ) -> Result<Extended, String> {
         let mut extended = Extended::new();
         for (extender, verb) in self.of(pod, |config| &config.filter_verb) {
             if nodes.is_empty() {
@@ -91,7 +95,7 @@ impl Extenders {
 
     /// Calls the extenders to drop candidates and change their victims. `victim` finds a pod of a
     /// node by its UID.
-    pub(crate) async fn judge_candidates(
+    pub(crate) async fn process_preemption(
         &self,
         pod: &PodInfo,
         mut candidates: Vec<Candidate>,

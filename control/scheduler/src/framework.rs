@@ -111,7 +111,7 @@ pub type Verdict = Result<(), Refusal>;
 /// Filter: checks a node, using the results of PreFilter.
 ///
 /// For preemption and for nominated pods, the node is a copy with fewer or more pods than it has in
-/// the snapshot: see [`NodeInfo::supposed`].
+/// the snapshot: see [`NodeInfo::simulated`].
 pub type NodeFilter<'a> = Box<dyn Fn(&NodeInfo) -> Verdict + 'a>;
 
 /// The result of PreFilter. `Ok(None)` means that the pod fits on every node.
@@ -127,13 +127,13 @@ pub struct CycleState(Vec<Arc<dyn Any + Send + Sync>>);
 impl CycleState {
     /// Stores a value, replacing any earlier one of its type.
     pub fn write<T: Any + Send + Sync>(&mut self, value: T) {
-        self.0.retain(|held| !held.is::<T>());
+        self.0.retain(|it| !it.is::<T>());
         self.0.push(Arc::new(value));
     }
 
     /// The value of a type.
     pub fn read<T: Any>(&self) -> Option<&T> {
-        self.0.iter().find_map(|held| held.downcast_ref())
+        self.0.iter().find_map(|it| it.downcast_ref())
     }
 }
 

@@ -58,7 +58,7 @@ impl Handle {
     /// their reservations must be kept here.
     pub fn shared<T: Any + Send + Sync>(&self, make: impl FnOnce() -> T) -> Arc<T> {
         let all = || self.shared.lock();
-        let known = all().iter().find_map(|held| Arc::clone(held).downcast().ok());
+        let known = all().iter().find_map(|it| Arc::clone(it).downcast().ok());
         known.unwrap_or_else(|| {
             let made = Arc::new(make());
             all().push(Arc::clone(&made) as _);

@@ -30,7 +30,7 @@ pub struct NodeInfo {
     pods: Vec<Arc<PodResources>>,
     /// Pending pods that are nominated for this node.
     pub(crate) nominated: Vec<Arc<PodResources>>,
-    supposed: Vec<(Arc<PodResources>, i32)>,
+    simulated: Vec<(Arc<PodResources>, i32)>,
 }
 
 impl NodeInfo {
@@ -56,7 +56,7 @@ impl NodeInfo {
     }
 
     pub(crate) fn remove_pod(&mut self, pod: &Arc<PodResources>) {
-        let Some(at) = self.pods.iter().rposition(|held| Arc::ptr_eq(held, pod)) else { return };
+        let Some(at) = self.pods.iter().rposition(|it| Arc::ptr_eq(it, pod)) else { return };
         self.pods.swap_remove(at);
         // A sum that has saturated cannot be undone by subtraction.
         if self.requested.iter().map(|(_, sum)| sum).chain(self.non_zero_requested).any(|sum| sum == i64::MAX) {
@@ -70,22 +70,22 @@ impl NodeInfo {
     }
 
     /// Adds a pod to a copy of the node (1), or removes one (-1).
-    pub(crate) fn suppose(&mut self, pod: &Arc<PodResources>, change: i32) {
+    pub(crate) fn simulate(&mut self, pod: &Arc<PodResources>, change: i32) {
         if change > 0 {
             self.add_pod(Arc::clone(pod));
         } else {
             self.remove_pod(pod);
         }
-        match self.supposed.iter().rposition(|(held, _)| Arc::ptr_eq(held, pod)) {
-            Some(at) => drop(self.supposed.swap_remove(at)),
-            None => self.supposed.push((Arc::clone(pod), change)),
+        match self.simulated.iter().rposition(|(it, _)| Arc::ptr_eq(it, pod)) {
+            Some(at) => drop(self.simulated.swap_remove(at)),
+            None => self.simulated.push((Arc::clone(pod), change)),
         }
     }
 
     /// The pods added to (1) or removed from (-1) this copy of the node. A filter that has counted
     /// the snapshot's pods adjusts its count by these.
-    pub fn supposed(&self) -> impl Iterator<Item = (&PodResources, i32)> {
-        self.supposed.iter().map(|(pod, change)| (pod.as_ref(), *change))
+    pub fn simulated(&self) -> impl Iterator<Item = (&PodResources, i32)> {
+        self.simulated.iter().map(|(pod, change)| (pod.as_ref(), *change))
     }
 
     /// The nominated pods that a pod must leave room for: the others with at least its priority.

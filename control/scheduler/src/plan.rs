@@ -192,7 +192,7 @@ impl<'a> Filters<'a> {
     fn with_nominated(&self, node: &NodeInfo) -> Option<Box<NodeInfo>> {
         let mut copy = None;
         for other in node.nominated_before(&self.cycle.pod.resources) {
-            copy.get_or_insert_with(|| Box::new(node.clone())).suppose(other, 1);
+            copy.get_or_insert_with(|| Box::new(node.clone())).simulate(other, 1);
         }
         copy
     }

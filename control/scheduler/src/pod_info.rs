@@ -159,7 +159,7 @@ impl PodInfo {
 /// Whether a scheduler has marked the pod as a preemption victim.
 pub(crate) fn is_marked_as_victim(pod: &Pod) -> bool {
     let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|held| held.status == "True" && held.reason.as_deref() == Some(PREEMPTED))
+    conditions.any(|condition| condition.status == "True" && condition.reason.as_deref() == Some(PREEMPTED))
 }
 
 fn disks(volume: &Volume) -> Vec<Disk> {

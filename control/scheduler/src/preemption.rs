@@ -202,7 +202,7 @@ fn select_victims(
         return Err((PREEMPTION, Refusal::unresolvable("No preemption victims found for incoming pod")));
     }
     let mut copy = node.clone();
-    lower.iter().rev().for_each(|other| copy.suppose(other, -1));
+    lower.iter().rev().for_each(|other| copy.simulate(other, -1));
     filters.check(&copy)?;
     lower.sort_by(|a, b| by_importance(a, b));
     let mut used = Vec::new();
@@ -211,9 +211,9 @@ fn select_victims(
     lower.sort_by_key(|(is_protected, _)| !is_protected);
     let mut candidate = Candidate { node: node.name().to_owned(), victims: Vec::new(), violations: 0 };
     for (is_protected, other) in lower {
-        copy.suppose(other, 1);
+        copy.simulate(other, 1);
         if filters.check(&copy).is_err() {
-            copy.suppose(other, -1);
+            copy.simulate(other, -1);
             candidate.victims.push(Arc::clone(other));
             candidate.violations += usize::from(is_protected);
         }

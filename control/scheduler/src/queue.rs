@@ -84,7 +84,7 @@ struct QueuedPod {
     /// The last failure was an error, not a refusal.
     has_error: bool,
     /// The last failure is still being reported. The pod is not popped until that is done.
-    is_held: bool,
+    is_suspended: bool,
 }
 
 impl QueuedPod {
@@ -92,7 +92,7 @@ impl QueuedPod {
     fn rank(&self) -> Option<Rank> {
         let priority = Reverse(self.pod.resources.priority);
         match self.sub_queue {
-            _ if self.is_held => None,
+            _ if self.is_suspended => None,
             SubQueue::Active => Some((false, priority)),
             SubQueue::Backoff { .. } if !self.has_error => Some((true, priority)),
             _ => None,
@@ -155,7 +155,7 @@ impl SchedulingQueue {
             first_attempt: None,
             backoff_end: None,
             has_error: false,
-            is_held: false,
+            is_suspended: false,
         });
         queued.pod = pod;
         match &mut queued.sub_queue {
@@ -201,7 +201,7 @@ impl SchedulingQueue {
     }
 
     /// Requeues a pod that these plugins rejected. It waits for an event that may help, unless one
-    /// came during the cycle. It is held until [`SchedulingQueue::release`].
+    /// came during the cycle. It is suspended until [`SchedulingQueue::release`].
     pub(crate) fn add_unschedulable(&mut self, uid: &str, refused_by: &BTreeSet<&'static str>, now: Instant) {
         let Some(mut queued) = self.take_failed(uid, now) else { return };
         let all = &queued.profile.plugins;
@@ -221,7 +221,7 @@ impl SchedulingQueue {
         self.put(queued);
     }
 
-    /// Requeues a pod after an error. It is retried after its backoff, and is held until
+    /// Requeues a pod after an error. It is retried after its backoff, and is suspended until
     /// [`SchedulingQueue::release`].
     pub(crate) fn retry(&mut self, uid: &str, now: Instant) {
         let Some(mut queued) = self.take_failed(uid, now) else { return };
@@ -232,7 +232,7 @@ impl SchedulingQueue {
 
     /// Makes a pod eligible again after its failure was reported.
     pub(crate) fn release(&mut self, uid: &str) {
-        self.change(uid, |queued| queued.is_held = false);
+        self.change(uid, |queued| queued.is_suspended = false);
     }
 
     /// Activates a pod that waits for an event.
@@ -274,7 +274,7 @@ impl SchedulingQueue {
         let backoff = first.saturating_mul(2u32.saturating_pow(queued.attempts.saturating_sub(1))).min(most);
         self.counter += 1;
         (queued.arrival, queued.backoff_end) = (self.counter, Some(now.plus(backoff)));
-        (queued.has_error, queued.is_held) = (false, true);
+        (queued.has_error, queued.is_suspended) = (false, true);
         Some(queued)
     }
 

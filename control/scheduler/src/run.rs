@@ -260,9 +260,9 @@ impl Turn {
         limits::check(&self.pod).map_err(Failure::Error)?;
         self.state = self.profile.observe(&self.pod);
         let mut extended = None;
-        if shared.extenders.judge_nodes_of(&self.pod) {
+        if shared.extenders.filter_or_prioritize(&self.pod) {
             let nodes = shared.with(|state| plan_feasible(&self.profile, self.cycle(&state.snapshot), hints));
-            extended = Some(shared.extenders.judge(&self.pod, nodes).await.map_err(Failure::Error)?);
+            extended = Some(shared.extenders.filter_and_prioritize(&self.pod, nodes).await.map_err(Failure::Error)?);
         }
         shared.with(|state| {
             if !state.queue.contains(self.pod.uid()) {

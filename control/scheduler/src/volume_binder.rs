@@ -187,10 +187,10 @@ impl VolumeBinder {
         }
         let volume = volume_name(&current).unwrap_or_default();
         match (self.volumes.get("", volume), self.nodes.get("", node)) {
-            (Some(held), Some(to)) if !is_reachable(&held, &to) => {
+            (Some(current), Some(to)) if !is_reachable(&current, &to) => {
                 Err(format!("pv {volume:?} node affinity doesn't match node {node:?}"))
             }
-            (held, _) => Ok(held.is_some()),
+            (current, _) => Ok(current.is_some()),
         }
     }
 

@@ -16,9 +16,9 @@ pub(crate) async fn define(api: &Api<CustomResourceDefinition>, definition: &Cus
         // Upstream's policy for upgrades would refuse ours before the API says that it exists.
         match api.get_metadata_opt(&name).await? {
             None => drop(api.create(&PostParams::default(), definition).await?),
-            Some(held) if is_outdated(&held.metadata, definition) => {
+            Some(current) if is_outdated(&current.metadata, definition) => {
                 let metadata =
-                    json!({"annotations": definition.annotations(), "resourceVersion": held.resource_version()});
+                    json!({"annotations": definition.annotations(), "resourceVersion": current.resource_version()});
                 let patch = Patch::Merge(json!({"metadata": metadata, "spec": {"versions": definition.spec.versions}}));
                 api.patch(&name, &PatchParams::default(), &patch).await?;
             }
@@ -36,9 +36,9 @@ pub(crate) async fn define(api: &Api<CustomResourceDefinition>, definition: &Cus
 }
 
 /// Whether an earlier release of Skep wrote the CRD, without an annotation that it has now.
-fn is_outdated(held: &ObjectMeta, definition: &CustomResourceDefinition) -> bool {
-    let mut managers = held.managed_fields.iter().flatten().filter(|entry| entry.subresource.is_none()).peekable();
-    let lacks = |key: &String| held.annotations.as_ref().is_none_or(|all| !all.contains_key(key));
+fn is_outdated(current: &ObjectMeta, definition: &CustomResourceDefinition) -> bool {
+    let mut managers = current.managed_fields.iter().flatten().filter(|entry| entry.subresource.is_none()).peekable();
+    let lacks = |key: &String| current.annotations.as_ref().is_none_or(|all| !all.contains_key(key));
     managers.peek().is_some()
         && managers.all(|entry| entry.manager.as_deref() == Some("skep"))
         && definition.annotations().keys().any(lacks)

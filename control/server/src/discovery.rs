@@ -40,8 +40,8 @@ pub(crate) async fn publish_node_ca(client: &Client, pem: &str) -> Result<()> {
 
 async fn write_map(client: &Client, namespace: &str, name: &str, data: Value) -> Result<()> {
     let api = Api::<ConfigMap>::namespaced(client.clone(), namespace);
-    let held = api.get_opt(name).await.with_context(|| format!("read {name}"))?;
-    if held.is_some() {
+    let current = api.get_opt(name).await.with_context(|| format!("read {name}"))?;
+    if current.is_some() {
         let patch = Patch::Merge(json!({"data": data}));
         api.patch(name, &PatchParams::default(), &patch).await.with_context(|| format!("update {name}"))?;
         return Ok(());

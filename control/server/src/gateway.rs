@@ -43,10 +43,10 @@ async fn create_missing(client: Client) -> Result<()> {
         "spec": {"controller": GATEWAY_CONTROLLER},
     }))?;
     let classes = Api::<IngressClass>::all(client.clone());
-    let held = classes.list(&Default::default()).await.context("list the IngressClasses")?;
-    if held.iter().all(|held| held.name_any() != CLASS) {
+    let current = classes.list(&Default::default()).await.context("list the IngressClasses")?;
+    if current.iter().all(|it| it.name_any() != CLASS) {
         // The newest default wins, and a cluster that has a class keeps using it.
-        class.metadata.annotations.take_if(|_| !held.items.is_empty());
+        class.metadata.annotations.take_if(|_| !current.items.is_empty());
         unless_present(classes.create(&PostParams::default(), &class).await).context("create the IngressClass")?;
     }
     let definitions = Api::all(client.clone());

@@ -103,13 +103,13 @@ impl Candidate {
         stop: &CancellationToken,
         work: impl Future<Output = Result<()>> + Send + 'static,
     ) -> Result<()> {
-        let Some(mut held) = stop.run_until_cancelled(self.acquire()).await else { return Ok(()) };
+        let Some(mut current) = stop.run_until_cancelled(self.acquire()).await else { return Ok(()) };
         tracing::info!(lease = self.lease, identity = self.identity, "became leader");
-        self.report(&held, true);
+        self.report(&current, true);
         let mut work = AbortOnDropHandle::new(tokio::spawn(work));
         let ended = tokio::select! {
             ended = &mut work => Some(ended),
-            () = self.renew(&mut held) => None,
+            () = self.renew(&mut current) => None,
         };
         stop.cancel();
         let ended = match ended {
@@ -119,8 +119,8 @@ impl Candidate {
                 work.await
             }
         };
-        self.report(&held, false);
-        self.release(&held).await;
+        self.report(&current, false);
+        self.release(&current).await;
         ended.with_context(|| format!("task for Lease {} panicked", self.lease))?
     }
 
@@ -157,9 +157,9 @@ impl Candidate {
 
     /// Acquires the Lease if it is free. `None` if another process holds it.
     async fn try_acquire(&self, observed: &mut Observed) -> kube::Result<Option<Lease>> {
-        let held = self.api.get_opt(self.lease).await?;
-        let spec = held.as_ref().and_then(|lease| lease.spec.clone()).unwrap_or_default();
-        if !self.is_free(&spec) && !observed.is_over(held.as_ref(), &spec) {
+        let current = self.api.get_opt(self.lease).await?;
+        let spec = current.as_ref().and_then(|lease| lease.spec.clone()).unwrap_or_default();
+        if !self.is_free(&spec) && !observed.is_over(current.as_ref(), &spec) {
             return Ok(None);
         }
         let (now, same) = (Some(MicroTime(Timestamp::now())), spec.holder_identity.as_ref() == Some(&self.identity));
@@ -168,14 +168,14 @@ impl Candidate {
             lease_duration_seconds: Some(LEASE_DURATION_S),
             acquire_time: spec.acquire_time.filter(|_| same).or_else(|| now.clone()),
             renew_time: now,
-            lease_transitions: match &held {
+            lease_transitions: match &current {
                 Some(_) => Some(spec.lease_transitions.unwrap_or(0).saturating_add(i32::from(!same))),
                 None => Some(0),
             },
             ..LeaseSpec::default()
         };
-        let written = match held {
-            Some(held) => self.replace(&held, next).await,
+        let written = match current {
+            Some(current) => self.replace(&current, next).await,
             None => {
                 let metadata = ObjectMeta { name: Some(self.lease.to_owned()), ..ObjectMeta::default() };
                 self.api.create(&PostParams::default(), &Lease { metadata, spec: Some(next) }).await
@@ -194,13 +194,13 @@ impl Candidate {
     }
 
     /// Renews the Lease until it is lost.
-    async fn renew(&self, held: &mut Lease) {
+    async fn renew(&self, current: &mut Lease) {
         loop {
             tokio::time::sleep(RETRY_PERIOD).await;
             let (began, end) = (Instant::now(), *self.tenure.borrow());
-            match tokio::time::timeout_at(end.min(began.plus(REQUEST_TIMEOUT)), self.try_renew(held)).await {
+            match tokio::time::timeout_at(end.min(began.plus(REQUEST_TIMEOUT)), self.try_renew(current)).await {
                 Ok(Ok(Some(lease))) => {
-                    *held = lease;
+                    *current = lease;
                     self.tenure.send_replace(began.plus(RENEW_DEADLINE));
                     continue;
                 }
@@ -218,12 +218,12 @@ impl Candidate {
     }
 
     /// `None` if another process holds the Lease.
-    async fn try_renew(&self, held: &Lease) -> kube::Result<Option<Lease>> {
+    async fn try_renew(&self, current: &Lease) -> kube::Result<Option<Lease>> {
         let renewed = |lease: &Lease| LeaseSpec {
             renew_time: Some(MicroTime(Timestamp::now())),
             ..lease.spec.clone().unwrap_or_default()
         };
-        match self.replace(held, renewed(held)).await {
+        match self.replace(current, renewed(current)).await {
             Err(kube::Error::Api(status)) if status.code == 409 || status.code == 404 => {}
             renewed => return renewed.map(Some),
         }
@@ -235,13 +235,13 @@ impl Candidate {
         self.replace(&now, renewed(&now)).await.map(Some)
     }
 
-    async fn replace(&self, held: &Lease, spec: LeaseSpec) -> kube::Result<Lease> {
-        let next = Lease { metadata: held.metadata.clone(), spec: Some(spec) };
+    async fn replace(&self, lease: &Lease, spec: LeaseSpec) -> kube::Result<Lease> {
+        let next = Lease { metadata: lease.metadata.clone(), spec: Some(spec) };
         self.api.replace(self.lease, &PostParams::default(), &next).await
     }
 
     /// Releases the Lease, so that the next process need not wait until it expires.
-    async fn release(&self, held: &Lease) {
+    async fn release(&self, current: &Lease) {
         if self.tenure.send_replace(Instant::now()) <= Instant::now() {
             return;
         }
@@ -251,9 +251,9 @@ impl Candidate {
             lease_duration_seconds: Some(1),
             acquire_time: now.clone(),
             renew_time: now,
-            ..held.spec.clone().unwrap_or_default()
+            ..current.spec.clone().unwrap_or_default()
         };
-        match tokio::time::timeout(RETRY_PERIOD, self.replace(held, free)).await {
+        match tokio::time::timeout(RETRY_PERIOD, self.replace(current, free)).await {
             Ok(Ok(_)) => tracing::debug!(lease = self.lease, "released the Lease"),
             Ok(Err(error)) => tracing::debug!(lease = self.lease, %error, "failed to release the Lease"),
             Err(_) => tracing::debug!(lease = self.lease, "failed to release the Lease: request timed out"),

@@ -155,7 +155,7 @@ impl Rotation {
             let retired_issuers = self.pki.retired_issuers()?;
             trust = ClusterTrust { version: version.to_string(), retired_issuers, token_key_id, ..trust };
         }
-        self.trust.send_if_modified(|held| std::mem::replace(held, trust.clone()) != trust);
+        self.trust.send_if_modified(|it| std::mem::replace(it, trust.clone()) != trust);
         Ok(())
     }
 

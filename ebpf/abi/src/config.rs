@@ -88,7 +88,7 @@ pub struct Config {
     /// The first and last port of the host's `ip_local_port_range`, host order.
     pub ephemeral_ports: [u32; 2],
     /// A bit for the index of each secondary interface, modulo 64. Others need no lookup.
-    pub secondary_links: u64,
+    pub secondary_interfaces: u64,
     /// The network and the mask of the node's pod CIDRs, IPv4 first; zeros if it has none.
     pub pod_cidrs: [[Ip; 2]; 2],
 }
@@ -121,10 +121,10 @@ impl Config {
     }
 }
 
-/// Value of `LINKS`, by interface index: the node's addresses on an external interface.
+/// Value of `INTERFACES`, by interface index: the node's addresses on an external interface.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Link {
+pub struct Interface {
     /// The IPv4 address; unspecified if it has none.
     pub v4: Ip,
     /// The IPv6 address.
@@ -138,7 +138,7 @@ pub struct Link {
     pub has_containers: u32,
 }
 
-impl Link {
+impl Interface {
     /// The address of a family.
     #[inline(always)]
     pub const fn addr(&self, v4: bool) -> Ip {

@@ -2,11 +2,11 @@
 
 use crate::{
     Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockPrefix, Capture, Config,
-    Counter, CtCounts, CtEntry, CtRow, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, KERNEL_REASONS,
-    KernelLayout, Link, MaglevRow, Metric, Name, NameKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow,
-    PortPrefix, PrefixKey, RangeTarget, Recent, RecentKey, Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, Sealed,
-    ServiceStats, SockOrigin, SourcePrefix, Svc, SvcKey, TrafficBytes, TrafficKey, Tuple, UdpOriginKey, Versioned,
-    WATCHES_MAX,
+    Counter, CtCounts, CtEntry, CtRow, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Interface, Ip,
+    KERNEL_REASONS, KernelLayout, MaglevRow, Metric, Name, NameKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix,
+    PolicyRow, PortPrefix, PrefixKey, RangeTarget, Recent, RecentKey, Remote, Resolved, ResolvedKey, RoutePrefix,
+    RuleKey, Sealed, ServiceStats, SockOrigin, SourcePrefix, Svc, SvcKey, TrafficBytes, TrafficKey, Tuple,
+    UdpOriginKey, Versioned, WATCHES_MAX,
 };
 
 /// Incremented when a map's layout or meaning changes. The daemon then repopulates its own maps
@@ -29,8 +29,8 @@ pub mod size {
     pub const MAGLEV: usize = 65_536;
     /// `CONNECTIONS`: backends that are chosen by their connections, and have clients on this node.
     pub const CONNECTIONS: usize = 16_384;
-    /// `TURNS`: services with round robin that have clients on this node.
-    pub const TURNS: usize = 16_384;
+    /// `ROUND_ROBIN`: services with round robin that have clients on this node.
+    pub const ROUND_ROBIN: usize = 16_384;
     /// `ATTEMPTS`.
     pub const ATTEMPTS: usize = 16_384;
     /// `SUSPECTS`, in bytes: one page of the largest size.
@@ -53,8 +53,8 @@ pub mod size {
     pub const PORT_RANGES: usize = 1 << 21;
     /// `NODE_ADDRS`: the node's addresses, and those of local pods managed by another CNI.
     pub const NODE_ADDRS: usize = 2_048;
-    /// `LINKS`.
-    pub const LINKS: usize = 256;
+    /// `INTERFACES`.
+    pub const INTERFACES: usize = 256;
     /// `ROUTE_MTU`.
     pub const ROUTE_MTU: usize = 65_536;
     /// `ANNOUNCED`: one row per address and interface.
@@ -177,12 +177,12 @@ const fn sealed<K, V>(name: &'static str, kind: MapKind, flags: u32, entries: us
 pub const SVC: MapSpec = sealed::<SvcKey, Svc>("SVC", MapKind::Hash, F_NO_PREALLOC, size::SVC);
 /// Backends. A service has a range of rows.
 pub const BACKENDS: MapSpec = map::<u32, Backend>("BACKENDS", MapKind::Array, F_MMAPABLE, size::BACKENDS);
-/// Maglev tables, and the turns of weighted backends. A service has a range of rows.
+/// Maglev tables, and weighted round-robin schedules. A service has a range of rows.
 pub const MAGLEV: MapSpec = map::<u32, MaglevRow>("MAGLEV", MapKind::Array, F_MMAPABLE, size::MAGLEV);
 /// Open TCP connections of backends, for least connections. A number may be below 0 for a while.
 pub const CONNECTIONS: MapSpec = map::<BackendKey, i32>("CONNECTIONS", MapKind::Hash, F_NO_PREALLOC, size::CONNECTIONS);
 /// The next position of round robin, by the service's id.
-pub const TURNS: MapSpec = map::<u32, u32>("TURNS", MapKind::Hash, F_NO_PREALLOC, size::TURNS);
+pub const ROUND_ROBIN: MapSpec = map::<u32, u32>("ROUND_ROBIN", MapKind::Hash, F_NO_PREALLOC, size::ROUND_ROBIN);
 /// Connection attempts that no backend has accepted yet.
 pub const ATTEMPTS: MapSpec = map::<u32, Attempt>("ATTEMPTS", MapKind::Array, 0, size::ATTEMPTS);
 /// Backends that have accepted no connection for a while, each as a [`BackendKey`].
@@ -211,7 +211,7 @@ pub const IPCACHE: MapSpec = map::<PrefixKey, Remote>("IPCACHE", MapKind::LpmTri
 /// The node's own addresses, which serve node ports.
 pub const NODE_ADDRS: MapSpec = sealed::<Ip, u32>("NODE_ADDRS", MapKind::Hash, F_NO_PREALLOC, size::NODE_ADDRS);
 /// The node's external interfaces.
-pub const LINKS: MapSpec = sealed::<u32, Link>("LINKS", MapKind::Hash, 0, size::LINKS);
+pub const INTERFACES: MapSpec = sealed::<u32, Interface>("INTERFACES", MapKind::Hash, 0, size::INTERFACES);
 /// IPv6 routes that have an MTU, and the more specific ones that override them.
 pub const ROUTE_MTU: MapSpec = map::<RoutePrefix, u32>("ROUTE_MTU", MapKind::LpmTrie, F_NO_PREALLOC, size::ROUTE_MTU);
 /// Addresses for which the node answers ARP and neighbour discovery.
@@ -296,7 +296,7 @@ pub const MAPS: [MapSpec; 52] = [
     BACKENDS,
     MAGLEV,
     CONNECTIONS,
-    TURNS,
+    ROUND_ROBIN,
     ATTEMPTS,
     SUSPECTS,
     SOURCES,
@@ -310,7 +310,7 @@ pub const MAPS: [MapSpec; 52] = [
     POD_NETNS,
     IPCACHE,
     NODE_ADDRS,
-    LINKS,
+    INTERFACES,
     ROUTE_MTU,
     ANNOUNCED,
     EGRESS,

@@ -39,7 +39,7 @@ pub const SVC_DSR: u32 = 1 << 7;
 pub const SVC_MAGLEV: u32 = 1 << 8;
 /// Flag of [`Svc::flags`]: the backend is chosen by the hash of the client, without its port.
 pub const SVC_SOURCE_HASH: u32 = 1 << 9;
-/// Flag of [`Svc::flags`]: backends take turns, by `TURNS`.
+/// Flag of [`Svc::flags`]: round robin, with its position in `ROUND_ROBIN`.
 pub const SVC_ROUND_ROBIN: u32 = 1 << 10;
 /// Flag of [`Svc::flags`]: the less loaded of two backends is chosen, by `CONNECTIONS`.
 pub const SVC_LEAST_CONNECTIONS: u32 = 1 << 11;

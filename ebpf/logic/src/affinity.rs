@@ -10,10 +10,10 @@ const NS_PER_S: u64 = 1_000_000_000;
 /// the same backend again: there is only one backend, or Maglev or session affinity decides.
 #[inline(always)]
 pub fn is_certain<T: Tables>(tables: &T, frontend: &Svc, client: &Ip) -> bool {
-    let held = AffinityKey { client: *client, service: frontend.service };
+    let key = AffinityKey { client: *client, service: frontend.service };
     usable(frontend) <= 1
         || (frontend.slots != 0 && tables.flow_hash().is_some())
-        || (frontend.affinity_timeout_s != 0 && tables.affinity(&held).is_some())
+        || (frontend.affinity_timeout_s != 0 && tables.affinity(&key).is_some())
 }
 
 /// Chooses a backend of the service in `picked`: the flow's previous one, or else by the client's
@@ -27,10 +27,10 @@ pub fn pick<T: Tables>(tables: &T, key: &SvcKey, picked: &mut Selected, client: 
     if timeout_s == 0 {
         return pick_near(tables, key, picked, &last, count);
     }
-    let held = AffinityKey { client: *client, service: picked.frontend.service };
+    let current = AffinityKey { client: *client, service: picked.frontend.service };
     let now_ns = tables.now_ns();
     if !last.known
-        && let Some(had) = tables.affinity(&held)
+        && let Some(had) = tables.affinity(&current)
     {
         let known = now_ns.saturating_sub(had.used_ns) <= u64::from(timeout_s) * NS_PER_S;
         last = Previous { known, addr: had.addr, port: had.port, row: had.row };
@@ -40,7 +40,7 @@ pub fn pick<T: Tables>(tables: &T, key: &SvcKey, picked: &mut Selected, client: 
     if drawn == Selection::Backend && picked.row.wrapping_sub(picked.frontend.base) < usable(&picked.frontend) {
         let Selected { backend, row, .. } = picked;
         let last = Affinity { used_ns: now_ns, addr: backend.addr, port: backend.port, pad: [0; 2], row: *row };
-        tables.keep_affinity(&held, &last);
+        tables.keep_affinity(&current, &last);
     }
     drawn
 }

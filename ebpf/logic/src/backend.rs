@@ -44,7 +44,7 @@ pub trait Tables {
     /// A row of the Maglev tables.
     fn maglev(&self, row: u32) -> Option<MaglevRow>;
     /// A service's position for round robin, which then advances.
-    fn next_turn(&self, service: u32) -> u32;
+    fn next_round_robin(&self, service: u32) -> u32;
     /// A backend's open connections, if its service counts them.
     fn connections(&self, backend: &BackendKey) -> u32;
     /// Nanoseconds of the monotonic clock.
@@ -289,7 +289,7 @@ pub fn place<T: Tables>(tables: &T, frontend: &Svc) -> u32 {
     let has_table = frontend.slots != 0 && frontend.active != 0;
     let len = if has_table { frontend.slots } else { count };
     let position = if frontend.flags & SVC_ROUND_ROBIN != 0 {
-        tables.next_turn(frontend.service).checked_rem(len).unwrap_or(0)
+        tables.next_round_robin(frontend.service).checked_rem(len).unwrap_or(0)
     } else {
         scale(tables.flow_hash().unwrap_or_else(|| tables.random()), len)
     };

@@ -36,7 +36,7 @@ pub struct Solicitation {
 impl Solicitation {
     /// The implied request of an unsolicited announcement (RFC 5227, 3; RFC 4861, 7.2.6).
     #[must_use]
-    pub fn of_nobody(target: Ip) -> Self {
+    pub fn gratuitous(target: Ip) -> Self {
         Self { target, source: if target.is_v4() { target } else { Ip::NONE }, source_mac: [0xff; 6] }
     }
 

@@ -31,8 +31,8 @@ pub fn is_wanted(watch: &FlowWatch, event: &FlowEvent) -> bool {
 fn has_service(watch: &FlowWatch, service: u32) -> bool {
     // Without branches, because the verifier would follow each of them.
     let mut different = u32::MAX;
-    for held in watch.services {
-        different = different.min(held ^ service);
+    for watched in watch.services {
+        different = different.min(watched ^ service);
     }
     service != 0 && different == 0
 }

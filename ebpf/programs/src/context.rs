@@ -3,7 +3,9 @@
 
 use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::macros::btf_map;
-use skep_abi::{CtRow, EP_EGRESS, EP_INGRESS, Egress, Endpoint, FlowEvent, Ip, Link, Metric, SvcKey, TcProgram, Tuple};
+use skep_abi::{
+    CtRow, EP_EGRESS, EP_INGRESS, Egress, Endpoint, FlowEvent, Interface, Ip, Metric, SvcKey, TcProgram, Tuple,
+};
 use skep_logic::{Flow, IpHeader, Reply, Search, Selected};
 
 use crate::kernel::fib::Route;
@@ -64,11 +66,11 @@ pub struct Context {
     pub generation: u32,
     /// A tuple that a new connection may collide with, and the connection that has it.
     pub key: Tuple,
-    pub rival: Connection,
+    pub clash: Connection,
     /// `conn` or `rival`, while a stage has another connection there.
     pub saved: Connection,
     pub search: Search,
-    pub link: Link,
+    pub interface: Interface,
     pub egress: Egress,
     pub event: FlowEvent,
     pub reply: Reply,

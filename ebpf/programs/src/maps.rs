@@ -5,10 +5,10 @@ use aya_ebpf::macros::btf_map;
 use skep_abi::{
     Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockKey, Capture, Config, Counter,
     CtCounts, CtEntry, CtRow, Egress, Endpoint, F_MMAPABLE, F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey,
-    FragmentPorts, Ip, KERNEL_REASONS, KernelLayout, Link, MaglevRow, Metric, Origin, PacketHeader, Peer, PodNetns,
-    PolicyEpoch, PolicyKey, PolicyRow, PortKey, RangeTarget, Recent, RecentKey, Remote, Resolved, ResolvedKey,
-    RouteKey, RuleKey, Sealed, ServiceStats, SockOrigin, Source, Svc, SvcKey, TrafficBytes, TrafficKey, Tuple,
-    UdpOriginKey, Versioned, WATCHES_MAX, WaitingHeader, size,
+    FragmentPorts, Interface, Ip, KERNEL_REASONS, KernelLayout, MaglevRow, Metric, Origin, PacketHeader, Peer,
+    PodNetns, PolicyEpoch, PolicyKey, PolicyRow, PortKey, RangeTarget, Recent, RecentKey, Remote, Resolved,
+    ResolvedKey, RouteKey, RuleKey, Sealed, ServiceStats, SockOrigin, Source, Svc, SvcKey, TrafficBytes, TrafficKey,
+    Tuple, UdpOriginKey, Versioned, WATCHES_MAX, WaitingHeader, size,
 };
 
 const NO_PREALLOC: usize = F_NO_PREALLOC as usize;
@@ -25,7 +25,7 @@ pub static MAGLEV: Array<MaglevRow, { size::MAGLEV }, MMAPABLE> = Array::new();
 #[btf_map]
 pub static CONNECTIONS: HashMap<BackendKey, i32, { size::CONNECTIONS }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
-pub static TURNS: HashMap<u32, u32, { size::TURNS }, NO_PREALLOC> = HashMap::new();
+pub static ROUND_ROBIN: HashMap<u32, u32, { size::ROUND_ROBIN }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
 pub static ATTEMPTS: Array<Attempt, { size::ATTEMPTS }> = Array::new();
 #[btf_map]
@@ -53,7 +53,7 @@ pub static IPCACHE: LpmTrie<Ip, Remote, { size::IPCACHE }> = LpmTrie::new();
 #[btf_map]
 pub static NODE_ADDRS: HashMap<Ip, Sealed<u32>, { size::NODE_ADDRS }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
-pub static LINKS: HashMap<u32, Sealed<Link>, { size::LINKS }> = HashMap::new();
+pub static INTERFACES: HashMap<u32, Sealed<Interface>, { size::INTERFACES }> = HashMap::new();
 #[btf_map]
 pub static ROUTE_MTU: LpmTrie<RouteKey, u32, { size::ROUTE_MTU }> = LpmTrie::new();
 #[btf_map]

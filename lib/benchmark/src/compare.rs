@@ -138,7 +138,7 @@ fn difference(a: &Row, b: &Row, noise: f64) -> Option<Difference> {
     let (of_a, of_b) = (a.summary()?, b.summary()?);
     let found = compare_all(&a.samples, &b.samples, |a, b| b - a)?;
     let Summary { median: change, low, high, .. } = found;
-    let verdict = if !found.is_sure() {
+    let verdict = if !found.has_confidence() {
         Verdict::TooFew
     } else if low <= 0.0 && high >= 0.0 {
         Verdict::Same
@@ -205,13 +205,13 @@ impl Comparison {
     fn sum(&self) -> String {
         let count =
             |wanted: &dyn Fn(Verdict) -> bool| self.differences.iter().filter(|row| wanted(row.verdict)).count();
-        let judged = self.differences.len() - count(&|verdict| verdict == Verdict::TooFew);
+        let compared = self.differences.len() - count(&|verdict| verdict == Verdict::TooFew);
         let mut text = format!(
             "{} of {} measurements differ; by chance alone, up to {:.0} would. {} have too few samples to tell.",
             count(&Verdict::is_real),
-            judged,
-            (judged as f64 * (1.0 - CONFIDENCE)).ceil(),
-            self.differences.len() - judged
+            compared,
+            (compared as f64 * (1.0 - CONFIDENCE)).ceil(),
+            self.differences.len() - compared
         );
         if self.unmatched > 0 {
             text.push_str(&format!(" {} are only in one of the runs.", self.unmatched));

@@ -76,7 +76,7 @@ mod tests {
     fn every_pair_counts() {
         let found = compare_all(&[1.0, 2.0, 4.0], &[8.0], |a, b| b / a).unwrap();
         assert_eq!((found.median, found.low, found.high, found.n), (4.0, 2.0, 8.0, 1));
-        assert!(!found.is_sure());
+        assert!(!found.has_confidence());
         assert_eq!(compare_all(&[], &[8.0], |a, b| b / a), None);
     }
 }

@@ -189,7 +189,7 @@ fn group(results: &Results, plot: &Plot, shown: &[Shown<'_>]) -> (Settings, Vec<
 
 /// Describes the error bars.
 fn spread(shown: &[Shown<'_>]) -> &'static str {
-    let sure = shown.iter().filter(|shown| shown.summary.is_sure()).count();
+    let sure = shown.iter().filter(|shown| shown.summary.has_confidence()).count();
     if sure == shown.len() {
         "Median with 95 % interval"
     } else if sure > 0 {

@@ -33,7 +33,7 @@ impl Summary {
     }
 
     /// Whether the interval has 95% confidence.
-    pub fn is_sure(&self) -> bool {
+    pub fn has_confidence(&self) -> bool {
         self.confidence >= CONFIDENCE
     }
 }
@@ -88,10 +88,10 @@ mod tests {
     fn order_does_not_matter() {
         let summary = Summary::of(&[9.0, 1.0, 5.0, 3.0, 7.0, 2.0, 8.0, 4.0, 6.0]).unwrap();
         assert_eq!((summary.median, summary.low, summary.high, summary.n), (5.0, 2.0, 8.0, 9));
-        assert!(summary.is_sure());
+        assert!(summary.has_confidence());
         let summary = Summary::of(&[4.0, 1.0]).unwrap();
         assert_eq!((summary.median, summary.low, summary.high), (2.5, 1.0, 4.0));
-        assert!(!summary.is_sure());
+        assert!(!summary.has_confidence());
         assert_eq!(Summary::of(&[]), None);
     }
 
@@ -108,7 +108,7 @@ mod tests {
         fn the_median_is_within_its_interval(samples in prop::collection::vec(-1e9..1e9, 1..200)) {
             let summary = Summary::of(&samples).unwrap();
             prop_assert!(summary.low <= summary.median && summary.median <= summary.high);
-            prop_assert!(summary.is_sure() == (samples.len() >= 6));
+            prop_assert!(summary.has_confidence() == (samples.len() >= 6));
         }
     }
 }

@@ -17,7 +17,7 @@ use std::path::Path;
 /// # Errors
 /// The directory is missing or not writable, or the disk is full.
 pub fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    if path.symlink_metadata().is_ok_and(|held| held.is_file()) && fs::read(path).is_ok_and(|held| held == content) {
+    if path.symlink_metadata().is_ok_and(|it| it.is_file()) && fs::read(path).is_ok_and(|it| it == content) {
         return Ok(());
     }
     write_with(path, mode, |file| file.write_all(content))

@@ -30,7 +30,7 @@ pub fn trust_anchors(bundle: &str) -> Option<RootCertStore> {
 }
 
 /// Whether a certificate has the name that a client asks for, and a key type that it supports.
-pub(crate) fn suits(key: &Arc<CertifiedKey>, hello: &ClientHello<'_>) -> bool {
+pub(crate) fn matches_hello(key: &Arc<CertifiedKey>, hello: &ClientHello<'_>) -> bool {
     let has_name = |name: &str| {
         let parsed = ParsedCertificate::try_from(key.cert.first()?).ok()?;
         verify_server_name(&parsed, &ServerName::try_from(name).ok()?).ok()

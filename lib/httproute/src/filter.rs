@@ -189,16 +189,16 @@ impl UrlModifier {
 
     /// The new path, with the request's query.
     fn target(&self, request: &Parts, prefix_len: usize) -> String {
-        let held = request.uri.path();
+        let current = request.uri.path();
         let path = match &self.path {
             Some(PathModifier { replace_full_path: Some(full), .. }) => full.clone(),
             Some(PathModifier { replace_prefix_match: Some(prefix), .. }) => {
                 // An escaped slash has matched as the end of the prefix.
-                let rest = held.get(prefix_len..).unwrap_or_default();
+                let rest = current.get(prefix_len..).unwrap_or_default();
                 let (slash, rest) = rest.strip_prefix("%2F").map_or(("", rest), |rest| ("/", rest));
                 [prefix.trim_end_matches('/'), slash, rest].concat()
             }
-            _ => held.to_owned(),
+            _ => current.to_owned(),
         };
         let path = if path.starts_with('/') { path } else { format!("/{path}") };
         match request.uri.query() {

@@ -11,7 +11,7 @@ use rustls::sign::CertifiedKey;
 use skep_regex::{Budget, Exhausted};
 use smallvec::SmallVec;
 
-use crate::certificate::suits;
+use crate::certificate::matches_hello;
 use crate::compiled::{Compiled, Entry};
 use crate::hostname::{candidates, key};
 use crate::matched::Matched;
@@ -116,7 +116,7 @@ impl<T> Table<T> {
         for (certificate, certified) in certificates.filter(|(it, key)| key.is_some() || it.is_default()) {
             for (socket, hostname) in &certificate.hosts {
                 let all = self.server(socket).certificates.entry(key(hostname).into()).or_default();
-                let at = all.partition_point(|(held, _)| held.part.rank <= part.rank);
+                let at = all.partition_point(|(it, _)| it.part.rank <= part.rank);
                 all.insert(at, (Arc::clone(&compiled), certified.clone()));
             }
         }
@@ -133,13 +133,13 @@ impl<T> Table<T> {
     /// Removes and returns a part.
     pub fn remove(&mut self, name: &str) -> Option<Arc<Compiled<T>>> {
         let compiled = self.parts.remove(name)?;
-        let is_other = |held: &Arc<Compiled<T>>| !Arc::ptr_eq(held, &compiled);
+        let is_other = |it: &Arc<Compiled<T>>| !Arc::ptr_eq(it, &compiled);
         let listeners = compiled.part.listeners.iter().map(|listener| (&listener.socket, &listener.hostname));
         let hosts = compiled.part.certificates.iter().flat_map(|one| &one.hosts).map(|(socket, name)| (socket, name));
         for (socket, hostname) in listeners.chain(hosts).collect::<BTreeSet<_>>() {
             let Some(server) = self.servers.get_mut(socket) else { continue };
             retain(&mut server.listeners, key(hostname), |open| is_other(&open.compiled));
-            retain(&mut server.certificates, key(hostname), |(held, _)| is_other(held));
+            retain(&mut server.certificates, key(hostname), |(it, _)| is_other(it));
             if server.listeners.is_empty() && server.certificates.is_empty() {
                 self.servers.remove(socket);
             }
@@ -191,13 +191,15 @@ impl<T> Table<T> {
         for list in candidates(hello.server_name().unwrap_or_default()).filter_map(|name| certificates.get(name)) {
             let first = list.first()?.0.part.namespace();
             let only = if first.is_empty() { Some(first) } else { asking };
-            let usable = list.iter().filter(|(held, _)| only.is_none_or(|only| held.part.namespace() == only));
+            let usable = list.iter().filter(|(it, _)| only.is_none_or(|only| it.part.namespace() == only));
             let mut keys = usable.filter_map(|(_, key)| key.as_ref()).take(HOST_CERTIFICATES_MAX);
-            if let Some(key) = keys.clone().find(|key| list.len() == 1 || suits(key, hello)).or_else(|| keys.next()) {
+            if let Some(key) =
+                keys.clone().find(|key| list.len() == 1 || matches_hello(key, hello)).or_else(|| keys.next())
+            {
                 return Some(Arc::clone(key));
             }
             let default = certificates.get("").and_then(|list| list.first());
-            asking = asking.or(default.is_some_and(|(held, _)| held.part.namespace().is_empty()).then_some(first));
+            asking = asking.or(default.is_some_and(|(it, _)| it.part.namespace().is_empty()).then_some(first));
         }
         None
     }
@@ -207,7 +209,7 @@ impl<T> Table<T> {
     pub fn has_certificate(&self, socket: &Socket, host: &str, namespace: &str) -> bool {
         let lists = candidates(host).take(2).filter(|name| !name.is_empty());
         let mut keys = lists.filter_map(|name| self.servers.get(socket)?.certificates.get(name)).flatten();
-        keys.any(|(held, _)| held.part.namespace() == namespace)
+        keys.any(|(it, _)| it.part.namespace() == namespace)
     }
 
     /// Finds the listener and the rule for a request with a normalized path. `host` is in lower
@@ -362,7 +364,7 @@ impl<T> Host<T> {
             *count -= usize::from(!is_canary && *owner == compiled.part.namespace());
             *count > 0
         });
-        let keeps = |held: &Entry<T>| !Arc::ptr_eq(&held.compiled, compiled);
+        let keeps = |it: &Entry<T>| !Arc::ptr_eq(&it.compiled, compiled);
         if compiled.part.is_merged {
             retain(&mut self.merged, compiled.part.namespace(), keeps);
         }

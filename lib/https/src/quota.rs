@@ -175,15 +175,15 @@ mod tests {
     fn users_get_a_share_and_leave_the_reserve() {
         let quota = Quota::new("things", 8, 100);
         let take = |name: &str, amount| quota.take(&Account::User(name.into()), amount);
-        let mut held = vec![take("a", 1).unwrap(), take("a", 1).unwrap()];
+        let mut permits = vec![take("a", 1).unwrap(), take("a", 1).unwrap()];
         assert_eq!(take("a", 1).unwrap_err().to_string(), "too many things: the limit for user \"a\" is 2");
-        held.extend([take("b", 2).unwrap(), take("c", 50).unwrap()]);
+        permits.extend([take("b", 2).unwrap(), take("c", 50).unwrap()]);
         assert_eq!(take("d", 1).unwrap_err().to_string(), "too many things: the limit for all users together is 6");
-        held.extend([Account::Node("n".into()), Account::ControlPlane].map(|own| quota.take(&own, 1).unwrap()));
+        permits.extend([Account::Node("n".into()), Account::ControlPlane].map(|own| quota.take(&own, 1).unwrap()));
         let full = quota.take(&Account::ControlPlane, 1).unwrap_err();
         assert_eq!(full.to_string(), "too many things: the limit for this server is 8");
         assert!(Registry::global().encode().contains("skep_limit_refusals_total{limit=\"things\",reason=\"total\"} 2"));
-        drop(held);
+        drop(permits);
         assert!(quota.0.used.lock().accounts.is_empty());
         let _all = [(); 4].map(|()| quota.take(&Account::ControlPlane, 2).unwrap());
     }
@@ -192,7 +192,7 @@ mod tests {
     fn a_few_sources_do_not_use_up_a_public_quota() {
         let quota = Quota::public("public things", 4_000);
         let take = |host| quota.take(&Account::Source(std::net::IpAddr::from([192, 0, 2, host]).into()), 1).ok();
-        let held: Vec<Vec<Permit>> = (1..=4).map(|host| std::iter::from_fn(|| take(host)).collect()).collect();
-        assert_eq!(held.iter().map(Vec::len).collect::<Vec<_>>(), [2_000, 1_000, 16, 16]);
+        let permits: Vec<Vec<Permit>> = (1..=4).map(|host| std::iter::from_fn(|| take(host)).collect()).collect();
+        assert_eq!(permits.iter().map(Vec::len).collect::<Vec<_>>(), [2_000, 1_000, 16, 16]);
     }
 }

@@ -177,11 +177,11 @@ async fn users_behind_one_address_have_a_share_each_and_leave_the_reserve() {
         let mut stream = server.connect("http/1.1").await;
         (ask(&mut stream, "/", &format!("user: {user}\r\nupgrade: hello\r\n")).await, stream)
     };
-    let mut held = Vec::new();
+    let mut current = Vec::new();
     for user in ["a", "a", "a", "b", "b", "b", "c", "c", "c"] {
         let (answer, stream) = open(user).await;
         assert!(answer.contains("101"), "{answer}");
-        held.push(stream);
+        current.push(stream);
     }
     let (answer, _) = open("a").await;
     for part in ["429", "retry-after: 1", "too many connections: the limit for user \"a\" is 3"] {
@@ -189,7 +189,7 @@ async fn users_behind_one_address_have_a_share_each_and_leave_the_reserve() {
     }
     assert!(open("d").await.0.contains("the limit for all users together is 9"));
     assert!(open("system:kube-scheduler").await.0.contains("101"));
-    held.remove(0);
+    current.remove(0);
     tokio::time::timeout(SOON, async { while !open("a").await.0.contains("101") {} }).await.unwrap();
 }
 

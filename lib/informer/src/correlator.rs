@@ -17,7 +17,7 @@ const REFILL: Duration = Duration::from_secs(300);
 
 /// The correlator's decision about an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum Disposition {
     /// The event is written.
     Alone,
     /// The event becomes the latest message of an aggregate of similar events.
@@ -47,7 +47,7 @@ impl Correlator {
         reason: &'static str,
         message: &str,
         now: Instant,
-    ) -> Fate {
+    ) -> Disposition {
         if self.whole_at.len() >= KNOWN_LEN_MAX || self.similar.len() >= KNOWN_LEN_MAX {
             *self = Self::default();
         }
@@ -64,10 +64,10 @@ impl Correlator {
         }
         let whole_at = self.whole_at.entry((object, kind)).or_insert(now);
         if whole_at.saturating_duration_since(now) > REFILL.saturating_mul(BURST - 1) {
-            return Fate::Dropped;
+            return Disposition::Dropped;
         }
         *whole_at = now.max(*whole_at).plus(REFILL);
-        if is_alone { Fate::Alone } else { Fate::Combined }
+        if is_alone { Disposition::Alone } else { Disposition::Combined }
     }
 }
 
@@ -79,24 +79,25 @@ mod tests {
     fn many_similar_events_are_combined_and_then_dropped() {
         let (mut correlator, now) = (Correlator::default(), Instant::now());
         let object = |uid: &str| ObjectReference { uid: Some(uid.to_owned()), ..ObjectReference::default() };
-        let mut fate = |uid, message: &str, at| {
+        let mut disposition = |uid, message: &str, at| {
             correlator.correlate(&object(uid), EventType::Normal, "SuccessfulCreate", message, at)
         };
-        let fates: Vec<Fate> = (0..500).map(|number| fate("a", &format!("Created pod: a-{number}"), now)).collect();
-        assert!(fates[..9].iter().all(|fate| *fate == Fate::Alone));
-        assert!(fates[9..25].iter().all(|fate| *fate == Fate::Combined));
-        assert!(fates[25..].iter().all(|fate| *fate == Fate::Dropped));
-        assert_eq!(fate("b", "Created pod: b-1", now), Fate::Alone, "another object");
-        assert_eq!(fate("a", "Created pod: a-1", now + REFILL), Fate::Alone, "a repeated message");
-        assert_eq!(fate("a", "Created pod: a-2", now + REFILL), Fate::Dropped);
-        assert_eq!(fate("a", "Created pod: a-99", now + REFILL * 4), Fate::Alone, "after a long time");
+        let fates: Vec<Disposition> =
+            (0..500).map(|number| disposition("a", &format!("Created pod: a-{number}"), now)).collect();
+        assert!(fates[..9].iter().all(|disposition| *disposition == Disposition::Alone));
+        assert!(fates[9..25].iter().all(|disposition| *disposition == Disposition::Combined));
+        assert!(fates[25..].iter().all(|disposition| *disposition == Disposition::Dropped));
+        assert_eq!(disposition("b", "Created pod: b-1", now), Disposition::Alone, "another object");
+        assert_eq!(disposition("a", "Created pod: a-1", now + REFILL), Disposition::Alone, "a repeated message");
+        assert_eq!(disposition("a", "Created pod: a-2", now + REFILL), Disposition::Dropped);
+        assert_eq!(disposition("a", "Created pod: a-99", now + REFILL * 4), Disposition::Alone, "after a long time");
     }
 
     #[test]
     fn normal_events_do_not_suppress_a_warning() {
         let (mut correlator, object) = (Correlator::default(), ObjectReference::default());
-        let mut fate = |kind| correlator.correlate(&object, kind, "Reason", "message", Instant::now());
-        assert!((0..=BURST).any(|_| fate(EventType::Normal) == Fate::Dropped));
-        assert_eq!(fate(EventType::Warning), Fate::Alone);
+        let mut disposition = |kind| correlator.correlate(&object, kind, "Reason", "message", Instant::now());
+        assert!((0..=BURST).any(|_| disposition(EventType::Normal) == Disposition::Dropped));
+        assert_eq!(disposition(EventType::Warning), Disposition::Alone);
     }
 }

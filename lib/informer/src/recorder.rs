@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::correlator::{Correlator, Fate};
+use crate::correlator::{Correlator, Disposition};
 
 /// The Events of one component that wait to be written. Beyond this, a namespace that has 16
 /// waiting loses further ones. At four times as many, all do.
@@ -147,11 +147,11 @@ async fn write_all(
             }
         };
         let Emitted { kind, regarding, reason, message, .. } = &emitted;
-        let fate = correlator.correlate(regarding, *kind, reason, message, Instant::now());
-        if fate == Fate::Dropped {
+        let disposition = correlator.correlate(regarding, *kind, reason, message, Instant::now());
+        if disposition == Disposition::Dropped {
             continue;
         }
-        let is_combined = fate == Fate::Combined;
+        let is_combined = disposition == Disposition::Combined;
         if is_combined {
             emitted.message.insert_str(0, "(combined from similar events): ");
         }

@@ -125,7 +125,7 @@ impl Annotations {
         parsed.read_forwarding(&mut reader);
         parsed.read_headers(&mut reader);
         let finding = |(key, value): (&String, &String)| {
-            let unserved = || unserved::judge(key, value);
+            let unserved = || unserved::classify(key, value);
             let (verdict, detail) = reader.findings.remove(key).or_else(unserved)?;
             Some(Finding { annotation: key.clone(), verdict, detail })
         };

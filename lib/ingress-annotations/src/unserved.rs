@@ -30,7 +30,7 @@ const HARMLESS: [&str; 6] = ["cors", "auth-cache", "auth-keepalive", "auth-alway
 
 /// The verdict on an annotation that nothing has read. `None` if it is not for an Ingress
 /// controller.
-pub(crate) fn judge(key: &str, value: &str) -> Option<(Verdict, String)> {
+pub(crate) fn classify(key: &str, value: &str) -> Option<(Verdict, String)> {
     let is_off = ["", "false", "off", "none"].iter().any(|off| value.trim().eq_ignore_ascii_case(off));
     let name = OTHERS.iter().chain([&NGINX]).find_map(|prefix| key.strip_prefix(prefix));
     let restricts = match key {

@@ -85,7 +85,7 @@ impl Adjustments {
     pub fn set_failure(&mut self, backend: SocketAddr, failure: Option<Ejection>, now: Duration) {
         let at = self.failed.iter().position(|(failed, _)| *failed == backend);
         match (at.and_then(|at| self.failed.get_mut(at)), failure) {
-            (Some((_, held)), Some(reason)) => *held = reason,
+            (Some((_, current)), Some(reason)) => *current = reason,
             (None, Some(reason)) => self.failed.push((backend, reason)),
             (Some(_), None) => {
                 self.failed.retain(|(failed, _)| *failed != backend);

@@ -30,18 +30,18 @@ pub(crate) struct Claims {
 }
 
 impl Claims {
-    /// Replaces the claims of an owner. `held` are its specs so far. Returns the other owners that
-    /// gain or lose an address.
+    /// Replaces the claims of an owner. `current` are its specs so far. Returns the other owners
+    /// that gain or lose an address.
     pub(crate) fn set<'a>(
         &mut self,
         (owner, created_s): (&ObjectName, i64),
-        held: impl Iterator<Item = &'a ServiceSpec>,
+        current: impl Iterator<Item = &'a ServiceSpec>,
         wanted: impl Iterator<Item = &'a ServiceSpec> + Clone,
     ) -> BTreeSet<ObjectName> {
         let mut others = BTreeSet::new();
         // Add the new ones first, so that an address in both sets never counts as free.
         cluster_ips(wanted.clone()).for_each(|ip| others.extend(self.count_cluster_ip(ip, true)));
-        cluster_ips(held).for_each(|ip| others.extend(self.count_cluster_ip(ip, false)));
+        cluster_ips(current).for_each(|ip| others.extend(self.count_cluster_ip(ip, false)));
         let claim = |spec: &ServiceSpec, frontend: &Frontend| {
             Some((
                 key(spec.protocol, frontend)?,
@@ -94,7 +94,7 @@ impl Claims {
         if (before == 0) == (count == 0) {
             return Vec::new();
         }
-        let at_address = self.claimants.range((ip, 0, Protocol::Tcp)..).take_while(|((held, ..), _)| *held == ip);
+        let at_address = self.claimants.range((ip, 0, Protocol::Tcp)..).take_while(|((it, ..), _)| *it == ip);
         at_address.filter_map(|(_, claimants)| Some(claimants.first()?.1.clone())).collect()
     }
 }

@@ -53,12 +53,12 @@ pub(crate) fn pod_of(owner: &ObjectName) -> Option<ObjectName> {
 /// another address is left out, because it would take traffic of another host.
 pub(crate) fn specs_of(
     pod: &ObjectName,
-    held: &HostPorts,
+    current: &HostPorts,
     node: &[IpAddr],
     problems: &mut Vec<Problem>,
 ) -> BTreeMap<PortName, ServiceSpec> {
     let mut specs = BTreeMap::new();
-    for (index, port) in held.ports.iter().enumerate() {
+    for (index, port) in current.ports.iter().enumerate() {
         let mut unusable = |field: &str, value: &str| {
             problems.push(Problem::new("Pod", pod, format!("host ports[{index}].{field}"), value));
         };
@@ -78,7 +78,7 @@ pub(crate) fn specs_of(
             continue;
         }
         let here: Vec<IpAddr> = port.host_ip.map_or_else(|| node.to_vec(), |ip| vec![ip]);
-        for &address in &held.pod {
+        for &address in &current.pod {
             let mut frontends: Vec<Frontend> = here
                 .iter()
                 .filter(|ip| ip.is_ipv4() == address.is_ipv4())

@@ -36,6 +36,7 @@ mod policy;
 mod problem;
 mod quota;
 pub mod reference;
+mod round_robin;
 mod route_mtu;
 mod routing;
 mod selector;
@@ -46,7 +47,6 @@ mod suggest;
 mod tiers;
 mod traffic;
 mod translation;
-mod turns;
 mod workload;
 
 pub use adjust::Adjustments;
@@ -59,7 +59,7 @@ pub use encryption::{
 };
 pub use host_port::{HostPort, HostPorts};
 pub use identity::{ANY_POD, ANYONE, NODE};
-pub use maglev::{maglev_size, maglev_table, turns_size};
+pub use maglev::{maglev_size, maglev_table, round_robin_size};
 pub use model::{Change, Model, Outcome};
 pub use name::{ObjectName, PortName};
 pub use node::{NodeSpec, Nodes};
@@ -72,6 +72,7 @@ pub use policy::{
 };
 pub use problem::{Cause, Problem};
 pub use quota::{Quota, Refusal};
+pub use round_robin::{gcd, weighted_round_robin};
 pub use route_mtu::{NextHop, RouteMtu, plan_route_mtus};
 pub use routing::{Hop, RemoteKind, RemoteSpec, RouteSpec, RoutingMode, RoutingSpec, plan_mixed_routing, plan_routing};
 pub use skep_balancing::{Algorithm, Options, PortRange, WEIGHT_DEFAULT, WEIGHTS, port_ranges, sleep};
@@ -80,7 +81,6 @@ pub use suggest::suggest_policies;
 pub use tiers::{BackendTier, Tiers};
 pub use traffic::NodeIdentity;
 pub use translation::ServiceTranslation;
-pub use turns::{gcd, turns};
 pub use workload::workload;
 
 /// The label with a Node's zone.

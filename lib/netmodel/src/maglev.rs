@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use sha2::{Digest as _, Sha256};
 
-use crate::turns;
+use crate::weighted_round_robin;
 
 /// Sizes of tables. They are primes, so that every stride visits all slots.
 const SIZES: [u32; 10] = [251, 509, 1_021, 2_039, 4_093, 8_191, 16_381, 32_749, 65_521, 131_071];
@@ -39,7 +39,7 @@ pub fn maglev_size(backends: usize) -> u32 {
 }
 
 /// Slots that give shares as precise as those of [`maglev_size`], for a table without a hash.
-pub fn turns_size(backends: usize) -> u32 {
+pub fn round_robin_size(backends: usize) -> u32 {
     (backends * SLOTS_PER_BACKEND).min(SIZES[SIZES.len() - 1] as usize) as u32
 }
 
@@ -58,7 +58,7 @@ fn fill(backends: &[SocketAddr], weights: &[u16], size: u32, mut probes: usize) 
     let mut table = vec![FREE; size as usize];
     let mut orders: Vec<Order> = backends.iter().map(|backend| Order::of(*backend, size)).collect();
     let mut in_order = Order { slot: 0, stride: 1 };
-    for place in turns(weights).take(table.len()) {
+    for place in weighted_round_robin(weights).take(table.len()) {
         let order = if probes == 0 { &mut in_order } else { &mut orders[usize::from(place)] };
         let mut slot = order.next(size);
         while table[slot] != FREE {

@@ -13,7 +13,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use self::edit::Summary;
-use self::tiers::{Surroundings, Tiering};
+use self::tiers::{TierContext, Tiering};
 use crate::claims::{Claims, HOST_PORT_CREATED_S};
 use crate::host_port::{self, HostPorts};
 use crate::service::{Decoded, Port, decode_service, is_own};
@@ -178,7 +178,7 @@ impl Model {
         let mut touched: BTreeSet<ObjectName> = former.into_iter().collect();
         if let Some(service) = service {
             let slices = self.slices.entry(service.clone()).or_default();
-            let at = slices.partition_point(|(held, _)| *held < name.name);
+            let at = slices.partition_point(|(it, _)| *it < name.name);
             // Most Services have one slice, and there are many Services.
             slices.reserve_exact(1);
             slices.insert(at, (name.name.clone(), decoded));
@@ -297,7 +297,7 @@ impl Model {
     fn unlink_slice(&mut self, name: &ObjectName, local: &mut Vec<(IpAddr, bool)>) -> Option<ObjectName> {
         let service = self.slice_service.remove(name)?;
         if let Some(slices) = self.slices.get_mut(&service) {
-            let former = slices.binary_search_by(|(held, _)| held.cmp(&name.name)).map(|at| slices.remove(at));
+            let former = slices.binary_search_by(|(it, _)| it.cmp(&name.name)).map(|at| slices.remove(at));
             if slices.is_empty() {
                 self.slices.remove(&service);
             }
@@ -350,8 +350,8 @@ impl Model {
         }
         let is_new = self.deferred.insert(service.clone());
         if is_new {
-            let held: Vec<_> = self.allocated(service).map(|key| (key, service.clone())).collect();
-            self.outdated.extend(held);
+            let current: Vec<_> = self.allocated(service).map(|key| (key, service.clone())).collect();
+            self.outdated.extend(current);
         }
         Outcome { deferred: Vec::from_iter(is_new.then(|| service.clone())), ..Outcome::default() }
     }
@@ -376,7 +376,7 @@ impl Model {
     /// Counts a Service's entries. Returns the others that its change admits or displaces.
     fn admit(&mut self, service: &ObjectName, outcome: &mut Outcome) -> Vec<ObjectName> {
         let slices = self.slices.get(service).map(Vec::as_slice).unwrap_or_default();
-        let slices = slices.iter().chain(self.surroundings(service).backup);
+        let slices = slices.iter().chain(self.tier_context(service).backup);
         let size = self.services.get(service).map_or(0, |decoded| entries(decoded, slices));
         outcome.entries += size.max(self.quota.size(service));
         let fits = size <= SERVICE_ENTRIES_MAX;
@@ -406,8 +406,8 @@ impl Model {
                 }
                 None => (self.service_specs(&owner, &mut all), self.services.get(&owner).map_or(0, |it| it.created_s)),
             };
-            let held = self.specs.get(&owner).into_iter().flatten().map(|spec| &**spec);
-            owners.extend(self.claims.set((&owner, created_s), held, next.values()));
+            let current = self.specs.get(&owner).into_iter().flatten().map(|spec| &**spec);
+            owners.extend(self.claims.set((&owner, created_s), current, next.values()));
             owners.extend(self.claims.set_ranges(
                 (&owner, created_s),
                 &mut next,
@@ -451,7 +451,7 @@ impl Model {
         let none = Decoded::default();
         let decoded = self.services.get(service).filter(|_| problem.is_none()).unwrap_or(&none);
         let slices = self.slices.get(service).map(Vec::as_slice).unwrap_or_default();
-        let around = self.surroundings(service);
+        let around = self.tier_context(service);
         outcome.problems.extend(self.backup_problem(service));
         let check = decoded.health_port.map(|port| {
             let local: BTreeSet<IpAddr> =
@@ -460,24 +460,24 @@ impl Model {
         });
         let specs = decoded.ports.iter().flat_map(|port| specs_of(decoded, port, slices, around));
         let next: BTreeMap<PortName, ServiceSpec> = specs.map(|spec| (spec.name.clone(), spec)).collect();
-        let held = match check {
+        let current = match check {
             Some(check) => self.health.insert(service.clone(), check),
             None => self.health.remove(service),
         };
-        outcome.health.extend((held != check).then(|| (service.clone(), check)));
+        outcome.health.extend((current != check).then(|| (service.clone(), check)));
         outcome.problems.extend(problem);
         next
     }
 
     /// Sets all specs of an owner, and returns the changes.
     fn replace_specs(&mut self, owner: &ObjectName, next: BTreeMap<PortName, ServiceSpec>) -> Vec<Change> {
-        let held = self.specs.remove(owner).unwrap_or_default();
-        let gone = held.iter().filter(|spec| !next.contains_key(&spec.name));
+        let previous = self.specs.remove(owner).unwrap_or_default();
+        let gone = previous.iter().filter(|spec| !next.contains_key(&spec.name));
         let mut changes: Vec<Change> = gone.map(|spec| Change::Remove(spec.name.clone())).collect();
         let mut specs = Vec::with_capacity(next.len());
         for (name, spec) in next {
-            let same = held.binary_search_by(|held| held.name.cmp(&name)).ok().filter(|at| *held[*at] == spec);
-            let spec = same.map_or_else(|| Arc::new(spec), |at| Arc::clone(&held[at]));
+            let same = previous.binary_search_by(|it| it.name.cmp(&name)).ok().filter(|at| *previous[*at] == spec);
+            let spec = same.map_or_else(|| Arc::new(spec), |at| Arc::clone(&previous[at]));
             changes.extend(same.is_none().then(|| Change::Set(Arc::clone(&spec))));
             specs.push(spec);
         }
@@ -572,7 +572,7 @@ fn backends_of(port: &Port, slices: &[(String, Slice)]) -> Vec<(Backend, Localit
 
 /// One spec for each traffic policy in use. The internal policy applies to the cluster IP, and the
 /// external one to the other frontends. There, clients inside the cluster reach any backend.
-fn specs_of(service: &Decoded, port: &Port, slices: &[(String, Slice)], around: Surroundings<'_>) -> Vec<ServiceSpec> {
+fn specs_of(service: &Decoded, port: &Port, slices: &[(String, Slice)], around: TierContext<'_>) -> Vec<ServiceSpec> {
     let best = backends_of(port, slices);
     let spec = |external: bool, policy: Policy, mut frontends: Vec<Frontend>| {
         frontends.shrink_to_fit();
@@ -612,10 +612,10 @@ fn specs_of(service: &Decoded, port: &Port, slices: &[(String, Slice)], around: 
     [Policy::Cluster, Policy::Local].map(with_policy).into()
 }
 
-/// Names in `held` that are not listed.
-fn missing<'a>(held: impl Iterator<Item = &'a ObjectName>, listed: &[ObjectName]) -> BTreeSet<ObjectName> {
+/// Names in `current` that are not listed.
+fn missing<'a>(current: impl Iterator<Item = &'a ObjectName>, listed: &[ObjectName]) -> BTreeSet<ObjectName> {
     let listed: HashSet<&ObjectName> = listed.iter().collect();
-    held.filter(|name| !listed.contains(name)).cloned().collect()
+    current.filter(|name| !listed.contains(name)).cloned().collect()
 }
 
 fn object_name(kind: &'static str, meta: &ObjectMeta, problems: &mut Vec<Problem>) -> Option<ObjectName> {

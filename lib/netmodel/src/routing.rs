@@ -157,8 +157,8 @@ struct Draft {
 impl Draft {
     /// Whether the node gets the prefix. The first claim wins.
     fn claim(&mut self, kind: RemoteKind, prefix: IpNet, node: &NodeSpec, end: IpAddr, tunnel: bool) -> bool {
-        if let Some(held) = self.remotes.get(&prefix) {
-            self.problems.push(format!("nodes {} and {} both have {prefix}", held.name, node.name));
+        if let Some(current) = self.remotes.get(&prefix) {
+            self.problems.push(format!("nodes {} and {} both have {prefix}", current.name, node.name));
             return false;
         }
         let name = node.name.clone();

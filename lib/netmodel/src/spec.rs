@@ -7,8 +7,8 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use serde::Serialize;
 
+use crate::round_robin::cycle;
 use crate::tiers::{BackendTier, Tiers};
-use crate::turns::cycle;
 use crate::{Algorithm, Options, PortName, PortRange, WEIGHT_DEFAULT, maglev_size};
 
 /// A table for the source hash has room for at least this many backends. Its size then does not
@@ -125,7 +125,8 @@ impl ServiceSpec {
     }
 
     /// The slots of the table that each frontend uses; 0 for those that use none. The table is a
-    /// Maglev table if the algorithm is hashed, and otherwise a cycle of [`crate::turns`].
+    /// Maglev table if the algorithm is hashed, and otherwise a cycle of
+    /// [`crate::weighted_round_robin`].
     pub fn slots(&self) -> impl Iterator<Item = u32> {
         let (algorithm, weights) = (self.options.algorithm, self.active().map(|backend| backend.weight));
         let (count, cycle) = (weights.clone().count(), cycle(weights));

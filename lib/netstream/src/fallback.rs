@@ -221,8 +221,8 @@ mod tests {
             let node = json!({"metadata": {"name": format!("n{number}"), "labels": {"role": role}},
                 "status": {"addresses": [{"type": "InternalIP", "address": format!("192.0.2.{number}")}]}});
             let entries = resolver.update(Object::Node(Box::new(skep_codec::from_value(node).unwrap())), true, true);
-            let held = entries[0].value.as_ref().map(|value| ClusterNetworkPolicy::from_value(value, "n1").unwrap());
-            assert_eq!(held.map(|held| format!("{held:?}").matches("/32").count()), peers, "{number} {role}");
+            let current = entries[0].value.as_ref().map(|value| ClusterNetworkPolicy::from_value(value, "n1").unwrap());
+            assert_eq!(current.map(|it| format!("{it:?}").matches("/32").count()), peers, "{number} {role}");
         }
     }
 

@@ -32,7 +32,7 @@ struct Shared {
 
 #[derive(Default)]
 pub(crate) struct State {
-    entries: BTreeMap<Key, Held>,
+    entries: BTreeMap<Key, StoredEntry>,
     /// `None` before the first update, and 0 if the entries are not from the stream.
     revision: Option<u64>,
     /// Whether the next stream must begin with a snapshot.
@@ -42,7 +42,7 @@ pub(crate) struct State {
     next_cursor: u64,
 }
 
-struct Held {
+struct StoredEntry {
     hash: u64,
     encoded: Bytes,
 }
@@ -129,8 +129,8 @@ impl Replica {
         let marked = unsettled.clone().map(|cursor| cursor.marked).fold(revision, u64::min);
         let partial = unsettled.map(|cursor| cursor.partial(revision)).fold(Partial::whole(revision), Partial::and);
         let partial = (partial.revision > marked).then_some(partial);
-        self.0.marked.send_if_modified(|held| std::mem::replace(held, marked) != marked);
-        self.0.partial.send_if_modified(|held| std::mem::replace(held, partial) != *held);
+        self.0.marked.send_if_modified(|it| std::mem::replace(it, marked) != marked);
+        self.0.partial.send_if_modified(|it| std::mem::replace(it, partial) != *it);
         changed
     }
 
@@ -173,7 +173,7 @@ impl Sink for Replica {
 }
 
 /// New entries by key. `None` drops one.
-type Changes = HashMap<Key, Option<Held>>;
+type Changes = HashMap<Key, Option<StoredEntry>>;
 
 impl State {
     /// Applies an entry's patches, if it has any, to the current value.
@@ -190,23 +190,26 @@ impl State {
     fn plan(&self, entries: impl IntoIterator<Item = (Entry, Bytes)>, commit: &Commit) -> Changes {
         let mut changes = Changes::new();
         for (Entry { kind, namespace, name, value, hash, .. }, encoded) in entries {
-            changes.insert(Key { kind, name: ObjectName { namespace, name } }, value.map(|_| Held { hash, encoded }));
+            changes.insert(
+                Key { kind, name: ObjectName { namespace, name } },
+                value.map(|_| StoredEntry { hash, encoded }),
+            );
         }
         for (is_shared, retain) in [(true, &commit.retain_shared), (false, &commit.retain_private)] {
             let Some(retain) = retain else { continue };
             let retain: HashSet<u64> = retain.hashes.iter().copied().collect();
-            for (key, held) in &self.entries {
-                if key.is_shared() == is_shared && !retain.contains(&held.hash) {
+            for (key, entry) in &self.entries {
+                if key.is_shared() == is_shared && !retain.contains(&entry.hash) {
                     changes.entry(key.clone()).or_default();
                 }
             }
         }
-        changes.retain(|key, new| self.entries.get(key).map(|held| held.hash) != new.as_ref().map(|new| new.hash));
+        changes.retain(|key, new| self.entries.get(key).map(|entry| entry.hash) != new.as_ref().map(|new| new.hash));
         changes
     }
 
     fn digest_after(&self, changes: &Changes) -> u64 {
-        let hash = |held: Option<&Held>| held.map_or(0, |held| held.hash);
+        let hash = |entry: Option<&StoredEntry>| entry.map_or(0, |it| it.hash);
         changes.iter().filter(|(key, _)| key.is_shared()).fold(self.digest, |digest, (key, new)| {
             digest.wrapping_sub(hash(self.entries.get(key))).wrapping_add(hash(new.as_ref()))
         })
@@ -235,7 +238,7 @@ impl State {
         }
         for (key, new) in changes {
             match new {
-                Some(held) => self.entries.insert(key, held),
+                Some(entry) => self.entries.insert(key, entry),
                 None => self.entries.remove(&key),
             };
         }
@@ -254,7 +257,7 @@ impl State {
     pub(crate) fn take(&mut self, id: u64) -> Option<Batch> {
         let (revision, cursor) = (self.revision?, self.cursors.get_mut(&id)?);
         let pending = cursor.pending.replace(BTreeSet::new());
-        let encoded = |(key, held): (&Key, &Held)| (key.kind, held.encoded.clone());
+        let encoded = |(key, it): (&Key, &StoredEntry)| (key.kind, it.encoded.clone());
         let (is_list, applied, deleted) = match pending {
             None => (true, self.entries.iter().filter(|(key, _)| cursor.wants(key)).map(encoded).collect(), Vec::new()),
             Some(keys) if keys.is_empty() => return None,

@@ -14,7 +14,7 @@ use crate::reconciler::Key;
 pub(crate) type Cause = &'static str;
 
 /// While keys are queued, a resync gets one of this many turns.
-const RESYNC_TURNS: u8 = 16;
+const KEYS_PER_RESYNC: u8 = 16;
 
 /// The instants say when the key was added.
 enum KeyState {
@@ -36,7 +36,7 @@ pub(crate) struct State<K> {
     waiting: FairQueue<K>,
     /// The turn of each key that is being processed, and when it began.
     turns: HashMap<K, (Turn, Instant)>,
-    turns_since_resync: u8,
+    keys_since_resync: u8,
     /// When a delayed key is due. `timers` may also hold outdated entries.
     due: HashMap<K, (Instant, u64, Cause)>,
     timers: BinaryHeap<Reverse<(Instant, u64)>>,
@@ -64,7 +64,7 @@ impl<K: Key> State<K> {
             keys: HashMap::new(),
             waiting: FairQueue::new(workers),
             turns: HashMap::new(),
-            turns_since_resync: 0,
+            keys_since_resync: 0,
             due: HashMap::new(),
             timers: BinaryHeap::new(),
             timer_keys: HashMap::new(),
@@ -148,8 +148,8 @@ impl<K: Key> State<K> {
     /// resync.
     pub(crate) fn next(&mut self, now: Instant) -> Option<(K, Cause, Instant)> {
         self.promote(now);
-        self.turns_since_resync = (self.turns_since_resync + 1) % RESYNC_TURNS;
-        if self.turns_since_resync == 0 {
+        self.keys_since_resync = (self.keys_since_resync + 1) % KEYS_PER_RESYNC;
+        if self.keys_since_resync == 0 {
             self.enqueue_from_backlog();
         }
         let (turn, key) = loop {
@@ -336,7 +336,7 @@ mod tests {
     fn a_busy_key_does_not_starve_a_resync() {
         let (mut state, now) = state(8);
         state.set_backlog(vec!["old"], now);
-        let mut turns = (0..=RESYNC_TURNS).map(|_| {
+        let mut turns = (0..=KEYS_PER_RESYNC).map(|_| {
             state.add("busy", "event", now);
             let (key, ..) = state.next(now).unwrap();
             state.done(&key, now);

@@ -28,7 +28,7 @@ pub const NODE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 /// A host outside the cluster on the same subnet.
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
 const PREFIX_LEN: u8 = 24;
-const LINK: &str = "eth0";
+const INTERFACE: &str = "eth0";
 /// The file in the state directory that identifies a `skep up` without an owner.
 const KEPT_PROCESS: &str = "up.json";
 const READY_WITHIN: Duration = Duration::from_secs(120);
@@ -111,8 +111,8 @@ impl Cluster {
         let node = Netns::create(&node_name)?;
         let outside = Netns::create(&outside_name)?;
         connect(
-            &VethEnd { netns: &node, device: LINK, address: (NODE, PREFIX_LEN) },
-            &VethEnd { netns: &outside, device: LINK, address: (OUTSIDE, PREFIX_LEN) },
+            &VethEnd { netns: &node, device: INTERFACE, address: (NODE, PREFIX_LEN) },
+            &VethEnd { netns: &outside, device: INTERFACE, address: (OUTSIDE, PREFIX_LEN) },
         )?;
         node.ip(&["route", "add", "default", "via", &OUTSIDE.to_string()])?;
 
@@ -352,7 +352,7 @@ pub(crate) fn on_node(netns: &Netns, name: &str, program: &str) -> Result<Comman
 fn spawn(name: &str, artifacts: &Artifacts, netns: &Path, listen: SocketAddr, options: &[String]) -> Result<Process> {
     let mut command = Command::new(&artifacts.skep);
     command.arg("up").args(["--name", name]).arg("--netns").arg(netns).arg("--state-dir").arg(state_dir(name));
-    command.args(["--node-ip", &NODE.to_string(), "--link", LINK, "--listen", &listen.to_string()]);
+    command.args(["--node-ip", &NODE.to_string(), "--link", INTERFACE, "--listen", &listen.to_string()]);
     command.arg("--kubeconfig").arg(kubeconfig(name)).args(["--sandbox-image", PAUSE]);
     command.args(SHARED_DISK).args(options);
     for archive in &artifacts.images {

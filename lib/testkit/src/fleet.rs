@@ -439,7 +439,7 @@ impl Fleet {
     pub fn join_unknown_node(&self, dir: &Path, args: &[&str]) -> Result<Output> {
         let first = self.nodes().swap_remove(0);
         let mut command = Command::new(&self.artifacts.skep);
-        command.args(["node", "--name", &format!("{}-stranger", self.record.name), "--link", switch::LINK]);
+        command.args(["node", "--name", &format!("{}-stranger", self.record.name), "--link", switch::INTERFACE]);
         command.args(["--server", &format!("https://{}", self.server_address(1))]);
         command.arg("--netns").arg(Netns::existing(&netns_name(&first)).path());
         command.arg("--state-dir").arg(dir).args(args).stdin(Stdio::null());
@@ -533,7 +533,7 @@ impl Fleet {
         command.arg("--netns").arg(Netns::existing(&netns_name(node)).path());
         command.arg("--state-dir").arg(self.node_dir(node));
         let addresses = self.record.addresses(self.record.number(node)?);
-        command.args(["--link", switch::LINK, "--node-ip", &addresses]);
+        command.args(["--link", switch::INTERFACE, "--node-ip", &addresses]);
         command.args(["--service-cidr", &self.record.options.service_cidr()]);
         // Without archives, the node uses its built-in pause image.
         if !self.artifacts.images.is_empty() {

@@ -72,15 +72,15 @@ fn find(node: &str, state: &Path, mut ip: Command, pods: &str) -> Result<Vec<Str
     let connected = running().filter(|pod| pod["spec"]["hostNetwork"] != true).count();
     let leases = fs::read_to_string(state.join("cni/leases.json")).unwrap_or_default();
     let is_shim = |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.contains("shim"));
-    let links = read(ip.args(["-brief", "link"]))?;
+    let interfaces = read(ip.args(["-brief", "link"]))?;
     let namespaces = mounts().filter(|mount| mount.starts_with(state) && mount.iter().any(|part| part == "netns"));
-    for (kind, held, most) in [
-        ("veths", links.lines().filter(|line| line.starts_with("skp")).count(), connected),
+    for (kind, count, most) in [
+        ("veths", interfaces.lines().filter(|line| line.starts_with("skp")).count(), connected),
         ("addresses", leases.matches("containerId").count(), connected),
         ("network namespaces", namespaces.collect::<BTreeSet<_>>().len(), connected),
         ("shims", processes(&cgroup)?.into_iter().filter(is_shim).count(), running().count()),
     ] {
-        leaks.extend((held > most).then(|| format!("{held} {kind} for {most} pods")));
+        leaks.extend((count > most).then(|| format!("{count} {kind} for {most} pods")));
     }
     Ok(leaks)
 }

@@ -258,9 +258,9 @@ impl Speaker {
     fn updates(&mut self, agreed: &Agreement, repeats: bool) -> Vec<BgpMessage> {
         let mut wanted = self.prefixes.borrow_and_update().clone();
         wanted.retain(|prefix| agreed.next_hops.iter().any(|hop| hop.is_ipv4() == prefix.addr().is_ipv4()));
-        let held = self.status.borrow().announced.clone();
-        let new: Vec<IpNet> = wanted.iter().copied().filter(|prefix| repeats || !held.contains(prefix)).collect();
-        let gone: Vec<IpNet> = held.difference(&wanted).copied().collect();
+        let announced = self.status.borrow().announced.clone();
+        let new: Vec<IpNet> = wanted.iter().copied().filter(|prefix| repeats || !announced.contains(prefix)).collect();
+        let gone: Vec<IpNet> = announced.difference(&wanted).copied().collect();
         self.status.send_modify(|status| status.announced = wanted);
         let of_family = |hop: &IpAddr| {
             [message::withdraw(*hop, &gone), message::announce(&self.settings, agreed, *hop, &new)].concat()

@@ -47,7 +47,7 @@ use crate::loader::options::{Options, Sizes};
 use crate::loader::pin::Pins;
 use crate::loader::tracepoint::trace_drops;
 use crate::loader::{attach, grow, uplink};
-use crate::{DebugLines, EndpointSpec, Error, LinkSpec, RemovedBackend, Xdp};
+use crate::{DebugLines, EndpointSpec, Error, InterfaceSpec, RemovedBackend, Xdp};
 
 #[expect(clippy::disallowed_types, reason = "after a panic, the state is read from the kernel again")]
 type PoisoningMutex<T> = std::sync::Mutex<T>;
@@ -93,7 +93,7 @@ pub(crate) struct State {
     maglev: MappedRows<MaglevRow>,
     pub(crate) config: Config,
     /// The current external interfaces.
-    pub(crate) links: Vec<LinkSpec>,
+    pub(crate) interfaces: Vec<InterfaceSpec>,
     /// `EP_*` flags by address. Endpoints may get them before they exist.
     pub(crate) enforced: HashMap<IpAddr, u32>,
     /// Whether the last write of policy is known to have been completed.
@@ -146,8 +146,8 @@ impl Datapath {
         let inspector = Inspector::open(&options.pin_dir)?;
         let attach_points = AttachPoints {
             cgroup: options.cgroup.clone(),
-            overlay: options.overlay.as_deref().map(attach::link_index).transpose()?,
-            wireguard: attach::wireguard_links(),
+            overlay: options.overlay.as_deref().map(attach::interface_index).transpose()?,
+            wireguard: attach::wireguard_interfaces(),
             xdp: options.xdp,
             is_detached: (options.starts_detached && pins.links()?.is_empty()).into(),
         };
@@ -305,7 +305,7 @@ impl Datapath {
     ///
     /// # Errors
     /// The interface is gone, or the kernel rejects a program.
-    pub fn attach_pod_link(&self, ifindex: u32) -> Result<(), Error> {
+    pub fn attach_pod_interface(&self, ifindex: u32) -> Result<(), Error> {
         let state = self.state();
         // During a migration, pods keep the programs of the earlier version.
         if state.migration.is_some() && attach::has_pod(&self.pins, ifindex)? {
@@ -328,7 +328,7 @@ impl Datapath {
     ///
     /// # Errors
     /// A link cannot be detached, or its pin removed.
-    pub fn detach_pod_link(&self, ifindex: u32) -> Result<(), Error> {
+    pub fn detach_pod_interface(&self, ifindex: u32) -> Result<(), Error> {
         attach::detach_pod(&self.pins, ifindex)
     }
 
@@ -511,7 +511,7 @@ impl AttachPoints {
         if self.is_detached.load(Relaxed) {
             return Ok(());
         }
-        uplink::attach(pins, &state.programs, &state.links, self.xdp, self.overlay.is_some())
+        uplink::attach(pins, &state.programs, &state.interfaces, self.xdp, self.overlay.is_some())
     }
 }
 
@@ -532,7 +532,7 @@ impl State {
         let enforced =
             endpoints.map(|(address, endpoint)| (address.into(), endpoint.flags & (EP_INGRESS | EP_EGRESS))).collect();
         let tables = Tables::restore(limits, &inspector.dump()?);
-        let (links, remotes, removed_backends) = Default::default();
+        let (interfaces, remotes, removed_backends) = Default::default();
         // The previous daemon may have left sockets parked.
         let udp_changed = true;
         Ok(Self {
@@ -544,7 +544,7 @@ impl State {
             rows,
             maglev,
             config,
-            links,
+            interfaces,
             enforced,
             is_policy_settled: false,
             remotes,
@@ -595,7 +595,7 @@ fn write(state: &mut State, inspector: &Inspector, plan: &Plan) -> Result<(), Er
     for key in unnamed {
         maps.names.delete(&key)?;
         maps.stats.delete(&key.id)?;
-        maps.turns.delete(&key.id)?;
+        maps.round_robin.delete(&key.id)?;
     }
     Ok(())
 }
@@ -612,13 +612,13 @@ fn write_config(inspector: &Inspector, options: &Options, attach_points: &Attach
     let first = |addresses: &[IpAddr], v4: bool| {
         addresses.iter().find(|one| one.is_ipv4() == v4).map_or(Ip::NONE, |&one| one.into())
     };
-    let held = inspector.maps.config.get(&0)?.unwrap_or_default();
+    let current = inspector.maps.config.get(&0)?.unwrap_or_default();
     let config = Config {
         netns_cookie: probe::netns_cookie()?,
-        flags: held.flags & (CONFIG_CUSTOM_ROUTING | CONFIG_DEBUG | CONFIG_EGRESS | CONFIG_NODE_POLICY)
+        flags: current.flags & (CONFIG_CUSTOM_ROUTING | CONFIG_DEBUG | CONFIG_EGRESS | CONFIG_NODE_POLICY)
             | if options.requires_encryption { CONFIG_ENCRYPTED } else { 0 }
             | if options.has_mixed_routing { CONFIG_MIXED_ROUTING } else { 0 }
-            | if options.starts_detached { held.flags & (CONFIG_DRAINING | CONFIG_JOINING) } else { 0 }
+            | if options.starts_detached { current.flags & (CONFIG_DRAINING | CONFIG_JOINING) } else { 0 }
             | if attach_points.is_detached.load(Relaxed) { CONFIG_DETACHED } else { 0 }
             | if options.foreign_pods { CONFIG_FOREIGN | CONFIG_INHERITS } else { 0 }
             | if options.traffic_accounting { CONFIG_METERED } else { 0 }
@@ -633,9 +633,9 @@ fn write_config(inspector: &Inspector, options: &Options, attach_points: &Attach
         tunnel_port: if options.tunnel_port == crate::TUNNEL_PORT { 0 } else { options.tunnel_port },
         node_v4: first(&options.addresses, true),
         node_v6: first(&options.addresses, false),
-        secondary_links: held.secondary_links,
-        pod_cidrs: held.pod_cidrs,
-        route_mtu_min: held.route_mtu_min,
+        secondary_interfaces: current.secondary_interfaces,
+        pod_cidrs: current.pod_cidrs,
+        route_mtu_min: current.route_mtu_min,
         ct_rows: MappedRows::<CtRow>::open(&inspector.pins, &CONNTRACK, false)?.len(),
         ct_timeouts: options.timeouts.0,
         pods_cgroup: if options.foreign_pods { 0 } else { probe::cgroup_id(&options.pods_cgroup)? },

@@ -37,7 +37,7 @@ pub enum Error {
     },
     /// An interface does not exist.
     #[error("interface {name} not found in this network namespace")]
-    NoLink {
+    NoInterface {
         /// The name.
         name: String,
     },

@@ -44,7 +44,7 @@ pub struct Question {
 
 /// Context that the daemon has and the kernel's tables lack.
 #[derive(Default)]
-pub struct Surroundings {
+pub struct ExplainContext {
     /// Paths of the network namespaces of this node's pods, by address.
     pub netns: HashMap<IpAddr, PathBuf>,
     /// Names of the policies that select a local pod: for ingress (`true`), or for egress.
@@ -126,7 +126,7 @@ pub struct Explainer<'a> {
     rows: MappedRows<Backend>,
     tables: MappedRows<MaglevRow>,
     config: Config,
-    around: &'a Surroundings,
+    around: &'a ExplainContext,
     /// Each packet has another source port, like each connection.
     port: AtomicU16,
 }
@@ -150,7 +150,7 @@ impl<'a> Explainer<'a> {
     ///
     /// # Errors
     /// The calling thread is in another network namespace, or the kernel rejects a program.
-    pub fn open(kernel: &'a Inspector, around: &'a Surroundings) -> Result<Self, Error> {
+    pub fn open(kernel: &'a Inspector, around: &'a ExplainContext) -> Result<Self, Error> {
         kernel.require_node_netns()?;
         let config = kernel.maps.config.get(&0)?.unwrap_or_default();
         let rows = MappedRows::open(&kernel.pins, &BACKENDS, false)?;
@@ -250,8 +250,8 @@ impl<'a> Explainer<'a> {
         if self.config.overlay != 0 && self.is_tunnelled(address)? {
             return Ok(Ok(Origin::Outside(self.config.overlay, address)));
         }
-        let link = route((address, 0).into(), 0, None)?.map_or(0, |route| route.link);
-        Ok(Ok(Origin::Outside(link, address)))
+        let ifindex = route((address, 0).into(), 0, None)?.map_or(0, |route| route.ifindex);
+        Ok(Ok(Origin::Outside(ifindex, address)))
     }
 
     /// Follows a packet to one destination.
@@ -280,10 +280,10 @@ impl<'a> Explainer<'a> {
                 steps.push(step("pod network", decision, Vec::new()));
                 Ok(forwarded(source, target, "pod network"))
             }
-            Origin::Outside(link, address) => {
+            Origin::Outside(ifindex, address) => {
                 let source = SocketAddr::new(address, self.free_port(address, target, proto)?);
                 let mut packet = frame::make([[0; 6]; 2], source, target, proto);
-                let outcome = self.run_from("host_ingress", link, &mut packet, steps)?;
+                let outcome = self.run_from("host_ingress", ifindex, &mut packet, steps)?;
                 match self.service_entry(target, proto, false) {
                     // The node's routes lead out of the cluster, where no host has the address.
                     Some((frontend, entry)) if socket::is_cluster_ip(&frontend) && outcome.receiver == "outside" => {
@@ -311,15 +311,15 @@ impl<'a> Explainer<'a> {
         if route.is_local {
             return Ok(self.arrive_at_node(source, target, proto, steps));
         }
-        self.send_by_link(frame::make([[0; 6]; 2], source, target, proto), target, route.link, steps)
+        self.send_by_interface(frame::make([[0; 6]; 2], source, target, proto), target, route.ifindex, steps)
     }
 
     /// The host stack sends a packet to a pod, or out of an interface.
-    fn send_by_link(
+    fn send_by_interface(
         &self,
         mut packet: Vec<u8>,
         target: SocketAddr,
-        link: u32,
+        ifindex: u32,
         steps: &mut Vec<Step>,
     ) -> Result<Outcome, Error> {
         match self.endpoint(target.ip())? {
@@ -327,7 +327,7 @@ impl<'a> Explainer<'a> {
                 frame::set_macs(&mut packet, [endpoint.pod_mac, endpoint.host_mac]);
                 self.run_from("pod_ingress", endpoint.ifindex, &mut packet, steps)
             }
-            None => self.run_from("host_egress", link, &mut packet, steps),
+            None => self.run_from("host_egress", ifindex, &mut packet, steps),
         }
     }
 

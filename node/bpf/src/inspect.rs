@@ -28,12 +28,12 @@ use std::time::Duration;
 use skep_abi::{
     AFFINITY, ANNOUNCED, Affinity, AffinityKey, Announced, AnnouncedKey, BACKENDS, BLOCKS, BackendKey, BlockPrefix,
     CAPTURE_FILTER, CONFIG, CONNECTIONS, CONNTRACK, CT_INDEX, Config, Counter, CtEntry, DOMAINS, EGRESS, ENDPOINTS,
-    Egress, Endpoint, FlowWatch, IDENTITIES, IPCACHE, Ip, LINKS, Link, MAGLEV, MAPS, METRICS, Mac, MaglevRow, MapKind,
-    MapSpec, Metric, NAME_ENDPOINT, NAME_SERVICE, NAMES, NODE_ADDRS, NODE_OWN, Name, NameKey, Origin, POD_NETNS,
-    POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, PORT_RANGES, Peer, PodNetns, PolicyEpoch, PolicyPrefix,
-    PolicyRow, PortPrefix, PrefixKey, RESOLVED, ROUTE_MTU, RangeTarget, Remote, Resolved, ResolvedKey, RoutePrefix,
-    RuleKey, SOURCES, SVC, SVC_STATS, ServiceStats, SourcePrefix, Svc, SvcKey, TRAFFIC, TURNS, Tuple, UDP_ORIGIN,
-    UdpOriginKey, Versioned, WATCHES, WRITES,
+    Egress, Endpoint, FlowWatch, IDENTITIES, INTERFACES, IPCACHE, Interface, Ip, MAGLEV, MAPS, METRICS, Mac, MaglevRow,
+    MapKind, MapSpec, Metric, NAME_ENDPOINT, NAME_SERVICE, NAMES, NODE_ADDRS, NODE_OWN, Name, NameKey, Origin,
+    POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, PORT_RANGES, Peer, PodNetns, PolicyEpoch,
+    PolicyPrefix, PolicyRow, PortPrefix, PrefixKey, RESOLVED, ROUND_ROBIN, ROUTE_MTU, RangeTarget, Remote, Resolved,
+    ResolvedKey, RoutePrefix, RuleKey, SOURCES, SVC, SVC_STATS, ServiceStats, SourcePrefix, Svc, SvcKey, TRAFFIC,
+    Tuple, UDP_ORIGIN, UdpOriginKey, Versioned, WATCHES, WRITES,
 };
 use skep_netmodel::ServiceTranslation;
 use skep_tables::{Dump, ServiceRow, decode_frontends, decode_services};
@@ -55,14 +55,14 @@ use crate::loader::pin::Pins;
 pub(crate) struct Maps {
     pub(crate) services: Table<SvcKey, Svc>,
     pub(crate) connections: Table<BackendKey, i32>,
-    pub(crate) turns: Table<u32, u32>,
+    pub(crate) round_robin: Table<u32, u32>,
     pub(crate) sources: Table<SourcePrefix, u32>,
     pub(crate) port_ranges: Table<PortPrefix, RangeTarget>,
     pub(crate) endpoints: Table<Ip, Endpoint>,
     pub(crate) pod_netns: Table<u64, PodNetns>,
     pub(crate) ipcache: Table<PrefixKey, Remote>,
     pub(crate) node_addresses: Table<Ip, u32>,
-    pub(crate) links: Table<u32, Link>,
+    pub(crate) interfaces: Table<u32, Interface>,
     pub(crate) route_mtus: Table<RoutePrefix, u32>,
     pub(crate) announced: Table<AnnouncedKey, Announced>,
     pub(crate) egress: Table<Ip, Egress>,
@@ -176,14 +176,14 @@ impl Inspector {
         let maps = Maps {
             services: Table::new(pins.require_map(&SVC)?, SVC).announced(&writes),
             connections: Table::new(pins.require_map(&CONNECTIONS)?, CONNECTIONS),
-            turns: Table::new(pins.require_map(&TURNS)?, TURNS),
+            round_robin: Table::new(pins.require_map(&ROUND_ROBIN)?, ROUND_ROBIN),
             sources: Table::new(pins.require_map(&SOURCES)?, SOURCES),
             port_ranges: Table::new(pins.require_map(&PORT_RANGES)?, PORT_RANGES),
             endpoints: Table::new(pins.require_map(&ENDPOINTS)?, ENDPOINTS).announced(&writes),
             pod_netns: Table::new(pins.require_map(&POD_NETNS)?, POD_NETNS).announced(&writes),
             ipcache: Table::new(pins.require_map(&IPCACHE)?, IPCACHE),
             node_addresses: Table::new(pins.require_map(&NODE_ADDRS)?, NODE_ADDRS).announced(&writes),
-            links: Table::new(pins.require_map(&LINKS)?, LINKS).announced(&writes),
+            interfaces: Table::new(pins.require_map(&INTERFACES)?, INTERFACES).announced(&writes),
             route_mtus: Table::new(pins.require_map(&ROUTE_MTU)?, ROUTE_MTU),
             announced: Table::new(pins.require_map(&ANNOUNCED)?, ANNOUNCED).announced(&writes),
             egress: Table::new(pins.require_map(&EGRESS)?, EGRESS).announced(&writes),
@@ -336,9 +336,9 @@ impl Inspector {
         std::thread::sleep(interval);
         let mut rows = self.programs()?;
         for row in &mut rows {
-            if let Some(held) = before.iter().find(|held| held.id == row.id) {
-                row.run_count -= held.run_count.min(row.run_count);
-                row.run_time_ns -= held.run_time_ns.min(row.run_time_ns);
+            if let Some(previous) = before.iter().find(|it| it.id == row.id) {
+                row.run_count -= previous.run_count.min(row.run_count);
+                row.run_time_ns -= previous.run_time_ns.min(row.run_time_ns);
             }
         }
         Ok(rows)
@@ -417,11 +417,11 @@ impl Inspector {
         let entries = match spec.name {
             name if name == SVC.name => Some(maps.services.dump()?.len()),
             name if name == CONNECTIONS.name => Some(maps.connections.dump()?.len()),
-            name if name == TURNS.name => Some(maps.turns.dump()?.len()),
+            name if name == ROUND_ROBIN.name => Some(maps.round_robin.dump()?.len()),
             name if name == ENDPOINTS.name => Some(maps.endpoints.dump()?.len()),
             name if name == POD_NETNS.name => Some(maps.pod_netns.dump()?.len()),
             name if name == NODE_ADDRS.name => Some(maps.node_addresses.dump()?.len()),
-            name if name == LINKS.name => Some(maps.links.dump()?.len()),
+            name if name == INTERFACES.name => Some(maps.interfaces.dump()?.len()),
             name if name == ROUTE_MTU.name => Some(maps.route_mtus.dump()?.len()),
             name if name == ANNOUNCED.name => Some(maps.announced.dump()?.len()),
             name if name == EGRESS.name => Some(maps.egress.dump()?.len()),

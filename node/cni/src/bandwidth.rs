@@ -11,7 +11,7 @@ use std::{fs, io};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::link::Links;
+use crate::interface::Interfaces;
 
 const PLUGIN: &str = "bandwidth";
 /// The device in the pod that queues its incoming packets.
@@ -49,7 +49,7 @@ impl Bandwidth {
     }
 
     /// Limits the interface `index` in the pod's namespace.
-    pub(crate) async fn apply(self, inside: &Links, index: u32) -> io::Result<()> {
+    pub(crate) async fn apply(self, inside: &Interfaces, index: u32) -> io::Result<()> {
         if self.egress_rate != 0 {
             limit(inside, index, self.egress_rate).await?;
         }
@@ -62,7 +62,7 @@ impl Bandwidth {
     }
 }
 
-async fn limit(inside: &Links, index: u32, bits_per_s: u64) -> io::Result<()> {
+async fn limit(inside: &Interfaces, index: u32, bits_per_s: u64) -> io::Result<()> {
     let bytes_per_s = bits_per_s.div_ceil(8);
     let burst_bytes = (bytes_per_s / BURSTS_PER_SECOND).clamp(BURST_BYTES_MIN, BURST_BYTES_MAX) as u32;
     inside.add_token_bucket(index, bytes_per_s, burst_bytes).await

@@ -13,7 +13,7 @@ use rtnetlink::packet_route::RouteNetlinkMessage::{self, DelRoute, DelRule, NewR
 use rtnetlink::packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteProtocol, RouteType};
 use rtnetlink::packet_route::rule::RuleAttribute;
 
-use crate::link::{Links, into_io};
+use crate::interface::{Interfaces, into_io};
 use crate::route::{PROTOCOL, prefix};
 
 /// The node's rules and routes, as last read.
@@ -25,11 +25,11 @@ pub(crate) struct Routing {
 }
 
 impl Routing {
-    pub(crate) async fn observe(links: &Links) -> io::Result<Self> {
+    pub(crate) async fn observe(interfaces: &Interfaces) -> io::Result<Self> {
         // The default rules have this protocol, and so do those of Skep's encryption.
         let standard = RuleAttribute::Protocol(RouteProtocol::Kernel);
         for family in [IpVersion::V4, IpVersion::V6] {
-            let rules: Vec<_> = match links.handle.rule().get(family).execute().try_collect().await {
+            let rules: Vec<_> = match interfaces.handle.rule().get(family).execute().try_collect().await {
                 // The kernel has no policy routing for the family.
                 Err(rtnetlink::Error::NetlinkError(_)) => Vec::new(),
                 listed => listed.map_err(into_io)?,
@@ -39,7 +39,7 @@ impl Routing {
             }
         }
         let (own, others): (Vec<_>, Vec<_>) =
-            links.routes().await?.into_iter().partition(|route| route.header.protocol == PROTOCOL);
+            interfaces.routes().await?.into_iter().partition(|route| route.header.protocol == PROTOCOL);
         let routing = Self {
             pods: own.iter().filter_map(|route| Some((prefix(route)?, route.header.kind))).collect(),
             is_custom: false,

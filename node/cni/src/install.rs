@@ -68,7 +68,7 @@ impl Install {
             list["cniVersions"] = json!(["0.4.0", "1.0.0", "1.1.0"]);
         }
         // Installers that chain a plugin format the file in their own way, and watch it.
-        if self.held() == list {
+        if self.installed() == list {
             return Ok(());
         }
         fs::create_dir_all(&self.conf_dir)?;
@@ -116,15 +116,21 @@ impl Install {
     }
 
     /// The configuration in the file. Null if it is missing or malformed.
-    fn held(&self) -> Value {
+    fn installed(&self) -> Value {
         let text = fs::read(self.conf_dir.join(CONF_FILE)).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
     /// The plugins that others have added to the configuration.
     fn chained(&self) -> Vec<Value> {
-        let held = self.held();
-        held["plugins"].as_array().into_iter().flatten().filter(|plugin| plugin["type"] != PLUGIN).cloned().collect()
+        let installed = self.installed();
+        installed["plugins"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|plugin| plugin["type"] != PLUGIN)
+            .cloned()
+            .collect()
     }
 
     /// Whether the directory has the standard plugin of this name. Ours is the script, or in
@@ -132,7 +138,7 @@ impl Install {
     fn has_other_loopback(&self) -> bool {
         let [plugin, loopback] = [PLUGIN, LOOPBACK].map(|name| self.bin_dir.join(name));
         let len = |path: &Path| fs::metadata(path).ok().map(|file| file.len());
-        let is_script = || fs::read(&loopback).is_ok_and(|held| held == LOOPBACK_SCRIPT.as_bytes());
+        let is_script = || fs::read(&loopback).is_ok_and(|it| it == LOOPBACK_SCRIPT.as_bytes());
         loopback.exists() && len(&loopback) != len(&plugin) && !is_script()
     }
 }
@@ -164,11 +170,11 @@ fn install(program: &Path, to: &Path) -> io::Result<()> {
 fn is_installed(program: &Path, to: &Path) -> io::Result<bool> {
     const CHUNK_BYTES: u64 = 1 << 16;
     let (mut program, mut to) = (fs::File::open(program)?, fs::File::open(to)?);
-    let (wanted, held) = (program.metadata()?, to.metadata()?);
-    if (wanted.dev(), wanted.ino()) == (held.dev(), held.ino()) {
+    let (wanted, installed) = (program.metadata()?, to.metadata()?);
+    if (wanted.dev(), wanted.ino()) == (installed.dev(), installed.ino()) {
         return Ok(true);
     }
-    if wanted.dev() == held.dev() || wanted.len() != held.len() {
+    if wanted.dev() == installed.dev() || wanted.len() != installed.len() {
         return Ok(false);
     }
     let (mut ours, mut theirs) = (vec![0; CHUNK_BYTES as usize], vec![0; CHUNK_BYTES as usize]);
@@ -210,7 +216,7 @@ mod tests {
         fs::write(dir.path().join(CONF_FILE), earlier.to_string()).unwrap();
         install.withdraw().unwrap();
         install.publish(false).unwrap();
-        assert_eq!((&install.held()["plugins"][0]["socket"], install.chained()), (&json!("/new"), vec![chained]));
+        assert_eq!((&install.installed()["plugins"][0]["socket"], install.chained()), (&json!("/new"), vec![chained]));
     }
 
     #[test]

@@ -178,19 +178,19 @@ mod tests {
         fn no_address_is_given_twice(steps in prop::collection::vec((0u8..3, any::<prop::sample::Index>()), 1..120)) {
             let ranges = ["10.0.0.0/28".parse().unwrap(), "fd00::/124".parse().unwrap()];
             let mut pools = Pools::new(&ranges, [], &[]);
-            let mut held: Vec<Vec<IpAddr>> = Vec::new();
+            let mut leased: Vec<Vec<IpAddr>> = Vec::new();
             for (step, index) in steps {
                 match step {
                     0 => if let Ok(given) = pools.allocate() {
-                        prop_assert!(held.iter().flatten().all(|one| !given.contains(one)), "{given:?} twice");
-                        held.push(given);
+                        prop_assert!(leased.iter().flatten().all(|one| !given.contains(one)), "{given:?} twice");
+                        leased.push(given);
                     },
-                    1 if !held.is_empty() => {
-                        let gone = held.swap_remove(index.index(held.len()));
+                    1 if !leased.is_empty() => {
+                        let gone = leased.swap_remove(index.index(leased.len()));
                         pools.release(&gone);
                     }
                     1 => {}
-                    _ => pools = Pools::new(&ranges, held.iter().flatten().copied(), &pools.last_allocated()),
+                    _ => pools = Pools::new(&ranges, leased.iter().flatten().copied(), &pools.last_allocated()),
                 }
             }
         }

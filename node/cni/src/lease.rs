@@ -113,15 +113,15 @@ pub struct AttachmentKey {
 fn one_or_many<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<IpAddr>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
-    enum Held {
+    enum OneOrMany {
         Many(Vec<IpAddr>),
         One(IpAddr),
         None,
     }
-    Ok(match Held::deserialize(from)? {
-        Held::Many(addresses) => addresses,
-        Held::One(address) => vec![address],
-        Held::None => Vec::new(),
+    Ok(match OneOrMany::deserialize(from)? {
+        OneOrMany::Many(addresses) => addresses,
+        OneOrMany::One(address) => vec![address],
+        OneOrMany::None => Vec::new(),
     })
 }
 
@@ -130,7 +130,7 @@ fn one_or_many<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<IpAddr>, D::Err
 #[derive(Debug)]
 pub(crate) struct Leases {
     path: PathBuf,
-    held: BTreeMap<AttachmentKey, Attachment>,
+    by_key: BTreeMap<AttachmentKey, Attachment>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -152,20 +152,20 @@ impl Leases {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Stored::default(),
             Err(error) => return Err(error),
         };
-        let held = stored.leases.into_iter().map(|lease| (lease.key(), lease)).collect();
-        Ok((Leases { path, held }, stored.last))
+        let by_key = stored.leases.into_iter().map(|lease| (lease.key(), lease)).collect();
+        Ok((Leases { path, by_key }, stored.last))
     }
 
     pub(crate) fn get(&self, key: &AttachmentKey) -> Option<&Attachment> {
-        self.held.get(key)
+        self.by_key.get(key)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Attachment> {
-        self.held.values()
+        self.by_key.values()
     }
 
     pub(crate) fn put(&mut self, lease: Attachment, last: Vec<IpAddr>) -> io::Result<()> {
-        let (key, mut next) = (lease.key(), self.held.clone());
+        let (key, mut next) = (lease.key(), self.by_key.clone());
         next.insert(key, lease);
         self.commit(next, last)
     }
@@ -173,12 +173,12 @@ impl Leases {
     /// Succeeds on a full disk too, because pods must end to free it. The lease then stays in the
     /// file until the next change, or until the next daemon finds that its interface is gone.
     pub(crate) fn remove(&mut self, key: &AttachmentKey, last: Vec<IpAddr>) -> io::Result<()> {
-        let mut next = self.held.clone();
+        let mut next = self.by_key.clone();
         next.remove(key);
         match self.commit(next, last) {
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                 tracing::warn!(path = ?self.path, %error, "failed to remove a lease from the file");
-                self.held.remove(key);
+                self.by_key.remove(key);
                 Ok(())
             }
             committed => committed,
@@ -194,7 +194,7 @@ impl Leases {
         // A partial file would occupy the rest of the disk.
         fs::write(&fresh, bytes).inspect_err(|_| drop(fs::remove_file(&fresh)))?;
         fs::rename(fresh, &self.path)?;
-        self.held = next;
+        self.by_key = next;
         Ok(())
     }
 }
@@ -212,11 +212,11 @@ mod tests {
         fs::write(&path, format!(r#"{{"last":"10.42.0.5","leases":[{lease}]}}"#)).unwrap();
         let (mut leases, last) = Leases::load(path.clone(), true).unwrap();
         assert_eq!(last, ["10.42.0.5".parse::<IpAddr>().unwrap()]);
-        let mut held = leases.iter().next().unwrap().clone();
-        held.addresses.push("fd00::5".parse().unwrap());
-        leases.put(held.clone(), held.addresses.clone()).unwrap();
+        let mut by_key = leases.iter().next().unwrap().clone();
+        by_key.addresses.push("fd00::5".parse().unwrap());
+        leases.put(by_key.clone(), by_key.addresses.clone()).unwrap();
         let (again, last) = Leases::load(path.clone(), true).unwrap();
-        assert_eq!((again.get(&held.key()), last), (Some(&held), held.addresses.clone()));
+        assert_eq!((again.get(&by_key.key()), last), (Some(&by_key), by_key.addresses.clone()));
         fs::write(&path, r#"{"last":null,"leases":[]}"#).unwrap();
         assert_eq!(Leases::load(path, true).unwrap().1, [] as [IpAddr; 0]);
     }

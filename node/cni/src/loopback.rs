@@ -3,7 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 
-use crate::link::Links;
+use crate::interface::Interfaces;
 use crate::netns::Netns;
 
 const LOOPBACK: &str = "lo";
@@ -13,9 +13,9 @@ const LOOPBACK: &str = "lo";
 /// # Errors
 /// A netlink request fails.
 pub async fn add_loopback_address(address: IpAddr) -> io::Result<()> {
-    let links = Links::connect(&Netns::current()?).await?;
-    let loopback = links.get(LOOPBACK).await?.ok_or(io::ErrorKind::NotFound)?;
-    links.add_host_address(loopback.index, address).await
+    let interfaces = Interfaces::connect(&Netns::current()?).await?;
+    let loopback = interfaces.get(LOOPBACK).await?.ok_or(io::ErrorKind::NotFound)?;
+    interfaces.add_host_address(loopback.index, address).await
 }
 
 /// Removes an address from the loopback. A missing one is not an error.
@@ -23,7 +23,7 @@ pub async fn add_loopback_address(address: IpAddr) -> io::Result<()> {
 /// # Errors
 /// A netlink request fails.
 pub async fn remove_loopback_address(address: IpAddr) -> io::Result<()> {
-    let links = Links::connect(&Netns::current()?).await?;
-    let loopback = links.get(LOOPBACK).await?.ok_or(io::ErrorKind::NotFound)?;
-    links.remove_address(loopback.index, address).await
+    let interfaces = Interfaces::connect(&Netns::current()?).await?;
+    let loopback = interfaces.get(LOOPBACK).await?.ok_or(io::ErrorKind::NotFound)?;
+    interfaces.remove_address(loopback.index, address).await
 }

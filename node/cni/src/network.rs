@@ -13,9 +13,9 @@ use tokio::sync::{Mutex, watch};
 
 use crate::bandwidth::Bandwidth;
 use crate::cni;
+use crate::interface::{GsoMax, Interface, Interfaces, Pair};
 use crate::ipam::Pools;
 use crate::lease::{Attachment, AttachmentKey, Leases, PortMapping};
-use crate::link::{GsoMax, Link, Links, Pair};
 use crate::mac::Mac;
 use crate::netns::Netns;
 use crate::sysctl;
@@ -37,7 +37,7 @@ pub struct Options {
     /// The node's own addresses towards pods and other nodes: at most one of each family.
     pub node_ips: Vec<IpAddr>,
     /// The node's interface to other nodes.
-    pub link: Option<String>,
+    pub interface: Option<String>,
     /// The file that holds the leases.
     pub lease_file: PathBuf,
     /// The MTU of the pods' interfaces. The default is the MTU of the node's interface, or of the
@@ -102,7 +102,7 @@ pub(crate) struct Pod {
 /// changes one at a time too.
 pub struct Network {
     pub(crate) node: Netns,
-    pub(crate) links: Links,
+    pub(crate) interfaces: Interfaces,
     pub(crate) node_ips: Vec<IpAddr>,
     mtu: u32,
     gso: GsoMax,
@@ -138,15 +138,16 @@ impl Network {
         };
         let v6 = options.pod_cidrs.iter().any(|range| range.addr().is_ipv6());
         node.run(move || sysctl::prepare_node(v6)).await.map_err(at("kernel settings"))?;
-        let links = Links::connect(&node).await.map_err(at("netlink socket"))?;
-        let uplink = uplink(&links, options.link.as_deref()).await.map_err(at("MTU of the uplink"))?;
-        let mtu =
-            options.mtu.unwrap_or_else(|| uplink.as_ref().map_or(MTU_DEFAULT, |link| link.mtu) - options.mtu_overhead);
+        let interfaces = Interfaces::connect(&node).await.map_err(at("netlink socket"))?;
+        let uplink = uplink(&interfaces, options.interface.as_deref()).await.map_err(at("MTU of the uplink"))?;
+        let mtu = options
+            .mtu
+            .unwrap_or_else(|| uplink.as_ref().map_or(MTU_DEFAULT, |interface| interface.mtu) - options.mtu_overhead);
         // Pods use BIG TCP if the operator has enabled it on the uplink. Few kernels can tunnel it.
-        let gso = uplink.filter(|_| options.mtu_overhead == 0).map(|link| link.gso).unwrap_or_default();
+        let gso = uplink.filter(|_| options.mtu_overhead == 0).map(|interface| interface.gso).unwrap_or_default();
         let lease_path = options.lease_file.clone();
-        let all_links = links.list().await.map_err(at("interfaces"))?;
-        let has_pods = all_links.iter().any(|link| link.name.starts_with(HOST_PREFIX));
+        let all_interfaces = interfaces.list().await.map_err(at("interfaces"))?;
+        let has_pods = all_interfaces.iter().any(|interface| interface.name.starts_with(HOST_PREFIX));
         let (leases, last) =
             Leases::load(options.lease_file, has_pods).map_err(at(&format!("lease file {}", lease_path.display())))?;
         let taken = leases.iter().flat_map(|lease| lease.addresses.iter().copied());
@@ -156,7 +157,7 @@ impl Network {
         state.publish();
         let state = Mutex::new(state);
         let (node_ips, netkit) = (options.node_ips, AtomicBool::new(options.netkit));
-        let network = Network { node, links, node_ips, mtu, gso, netkit, endpoints, state, published };
+        let network = Network { node, interfaces, node_ips, mtu, gso, netkit, endpoints, state, published };
         network.adopt().await.map_err(at("interfaces of an earlier daemon"))?;
         Ok(network)
     }
@@ -188,11 +189,12 @@ impl Network {
 
     async fn adopt(&self) -> io::Result<()> {
         let mut state = self.state.lock().await;
-        let links = self.links.list().await?;
+        let interfaces = self.interfaces.list().await?;
         let leases: Vec<Attachment> = state.leases.iter().cloned().collect();
         for lease in leases {
-            let there = |link: &Link| link.name == lease.host_ifname && link.index == lease.host_ifindex;
-            if !links.iter().any(there) {
+            let there =
+                |interface: &Interface| interface.name == lease.host_ifname && interface.index == lease.host_ifindex;
+            if !interfaces.iter().any(there) {
                 tracing::info!(container_id = lease.container_id, addresses = ?lease.addresses, "removed the lease of a pod that no longer exists");
                 state.release_lease(&lease)?;
                 continue;
@@ -209,10 +211,10 @@ impl Network {
                 }
             }
         }
-        for link in links.iter().filter(|link| link.name.starts_with(HOST_PREFIX)) {
-            if !state.leases.iter().any(|lease| lease.host_ifindex == link.index) {
-                tracing::info!(link = link.name, "removing an interface without a pod");
-                self.links.delete(link.index).await?;
+        for interface in interfaces.iter().filter(|interface| interface.name.starts_with(HOST_PREFIX)) {
+            if !state.leases.iter().any(|lease| lease.host_ifindex == interface.index) {
+                tracing::info!(interface = interface.name, "removing an interface without a pod");
+                self.interfaces.delete(interface.index).await?;
             }
         }
         Ok(())
@@ -220,16 +222,16 @@ impl Network {
 
     /// Gives a running pod the current MTU, after a change of routing or encryption.
     async fn resize(&self, lease: &Attachment) -> io::Result<()> {
-        let inside = Links::connect(&Netns::open(&lease.netns)?).await?;
-        let link = inside.get(&lease.ifname).await?.ok_or(io::ErrorKind::NotFound)?;
-        inside.resize(link.index, self.mtu, self.gso).await?;
-        self.links.resize(lease.host_ifindex, self.mtu, self.gso).await
+        let inside = Interfaces::connect(&Netns::open(&lease.netns)?).await?;
+        let interface = inside.get(&lease.ifname).await?.ok_or(io::ErrorKind::NotFound)?;
+        inside.resize(interface.index, self.mtu, self.gso).await?;
+        self.interfaces.resize(lease.host_ifindex, self.mtu, self.gso).await
     }
 
     /// Whether a pod could be attached now.
     pub(crate) async fn status(&self) -> Result<(), cni::Error> {
         let range = self.state.lock().await.pools.ranges();
-        match self.links.get("lo").await {
+        match self.interfaces.get("lo").await {
             Ok(_) => Ok(()),
             Err(error) => Err(cni::Error::new(
                 cni::Error::NOT_AVAILABLE,
@@ -241,13 +243,13 @@ impl Network {
 
     /// Attaches a pod to the network. Idempotent: a repeated call returns the same attachment.
     pub(crate) async fn add(&self, pod: Pod) -> Result<Attachment, cni::Error> {
-        let links = self.connect().await?;
+        let interfaces = self.connect().await?;
         let mut state = self.state.lock().await;
         if let Some(lease) = state.leases.get(&pod.key).cloned() {
             if lease.netns == pod.netns && self.verify_attachment(&lease).await.is_ok() {
                 return Ok(lease);
             }
-            self.detach(&links, &mut state, &lease).await?;
+            self.detach(&interfaces, &mut state, &lease).await?;
         }
         let netns = Netns::open(&pod.netns)
             .map_err(|error| cni::Error::io(format!("network namespace {}", pod.netns.display()), &error))?;
@@ -257,7 +259,7 @@ impl Network {
         })?;
         let bandwidth = pod.bandwidth;
         let mut attachment = self.new_attachment(pod, addresses);
-        let made = match self.attach(&links, &mut attachment, &netns, bandwidth).await {
+        let made = match self.attach(&interfaces, &mut attachment, &netns, bandwidth).await {
             Ok(()) => state.record_lease(&attachment).map_err(|error| cni::Error::io("lease file", &error)),
             Err(error) => Err(error),
         };
@@ -266,16 +268,16 @@ impl Network {
             state.pools.release(&attachment.addresses);
             return Err(error);
         }
-        tracing::debug!(container_id = attachment.container_id, addresses = ?attachment.addresses, link = attachment.host_ifname, "pod attached");
+        tracing::debug!(container_id = attachment.container_id, addresses = ?attachment.addresses, interface = attachment.host_ifname, "pod attached");
         Ok(attachment)
     }
 
     /// Removes an attachment. A missing attachment is not an error.
     pub(crate) async fn delete(&self, key: &AttachmentKey) -> Result<(), cni::Error> {
-        let links = self.connect().await?;
+        let interfaces = self.connect().await?;
         let mut state = self.state.lock().await;
         match state.leases.get(key).cloned() {
-            Some(lease) => self.detach(&links, &mut state, &lease).await,
+            Some(lease) => self.detach(&interfaces, &mut state, &lease).await,
             None => Ok(()),
         }
     }
@@ -302,7 +304,7 @@ impl Network {
             state.leases.iter().filter(|lease| !valid.contains(&lease.key())).cloned().collect();
         let mut outcome = Ok(());
         for lease in stale {
-            let removed = self.detach(&self.links, &mut state, &lease).await;
+            let removed = self.detach(&self.interfaces, &mut state, &lease).await;
             outcome = outcome.and(removed);
         }
         outcome
@@ -310,8 +312,8 @@ impl Network {
 
     /// A netlink socket on the caller's runtime. The kernel executes a request while it is sent, so
     /// slow ones on the shared socket would block a thread of the daemon's runtime.
-    async fn connect(&self) -> Result<Links, cni::Error> {
-        Links::connect(&self.node).await.map_err(|error| cni::Error::io("netlink socket", &error))
+    async fn connect(&self) -> Result<Interfaces, cni::Error> {
+        Interfaces::connect(&self.node).await.map_err(|error| cni::Error::io("netlink socket", &error))
     }
 
     fn new_attachment(&self, pod: Pod, addresses: Vec<IpAddr>) -> Attachment {
@@ -337,7 +339,7 @@ impl Network {
 
     async fn attach(
         &self,
-        links: &Links,
+        interfaces: &Interfaces,
         attachment: &mut Attachment,
         netns: &Netns,
         bandwidth: Bandwidth,
@@ -348,8 +350,8 @@ impl Network {
         };
         let host_ifname = attachment.host_ifname.clone();
         // Left by an ADD that was killed halfway.
-        if let Some(link) = links.get(&host_ifname).await.map_err(failed("link"))? {
-            links.delete(link.index).await.map_err(failed("stale interface"))?;
+        if let Some(interface) = interfaces.get(&host_ifname).await.map_err(failed("interface"))? {
+            interfaces.delete(interface.index).await.map_err(failed("stale interface"))?;
         }
         let pair = Pair {
             host_ifname: &host_ifname,
@@ -362,18 +364,18 @@ impl Network {
         };
         // The `bandwidth` plugin accepts only a veth.
         let is_netkit = self.netkit.load(Ordering::Relaxed) && bandwidth == Bandwidth::default();
-        match links.add_pair(&pair, is_netkit).await {
+        match interfaces.add_pair(&pair, is_netkit).await {
             Err(error) if is_netkit && error.kind() == io::ErrorKind::Unsupported => {
                 tracing::warn!(%error, "the kernel has no netkit; pods get veths");
                 self.netkit.store(false, Ordering::Relaxed);
-                links.add_pair(&pair, false).await
+                interfaces.add_pair(&pair, false).await
             }
             added => added,
         }
         .map_err(failed("interface pair"))?;
-        let link = links.get(&host_ifname).await.map_err(failed("link"))?;
-        let index = link.ok_or_else(|| failed("link")(io::ErrorKind::NotFound.into()))?.index;
-        self.attach_host_end(links, attachment, index).await.map_err(failed("interface on the node"))?;
+        let interface = interfaces.get(&host_ifname).await.map_err(failed("interface"))?;
+        let index = interface.ok_or_else(|| failed("interface")(io::ErrorKind::NotFound.into()))?.index;
+        self.attach_host_end(interfaces, attachment, index).await.map_err(failed("interface on the node"))?;
         attach_pod_end(attachment, netns, bandwidth).await.map_err(failed("interface in the pod"))?;
         attachment.host_ifindex = index;
         self.endpoints.attached(attachment).map_err(|error| {
@@ -381,27 +383,27 @@ impl Network {
         })
     }
 
-    async fn attach_host_end(&self, links: &Links, attachment: &Attachment, index: u32) -> io::Result<()> {
+    async fn attach_host_end(&self, interfaces: &Interfaces, attachment: &Attachment, index: u32) -> io::Result<()> {
         let name = attachment.host_ifname.clone();
         let v6 = attachment.addresses.iter().any(IpAddr::is_ipv6);
-        self.node.run(move || sysctl::prepare_host_link(&name, v6)).await?;
-        links.set_up(index).await?;
+        self.node.run(move || sysctl::prepare_host_interface(&name, v6)).await?;
+        interfaces.set_up(index).await?;
         for &address in &attachment.addresses {
-            links.add_host_route(address, index, self.node_ip(address)).await?;
-            links.add_neighbour(index, address, attachment.pod_mac).await?;
+            interfaces.add_host_route(address, index, self.node_ip(address)).await?;
+            interfaces.add_neighbour(index, address, attachment.pod_mac).await?;
         }
         Ok(())
     }
 
-    /// Writes the routes to local pods that are not among `held`, and returns their number. The
+    /// Writes the routes to local pods that are not among `current`, and returns their number. The
     /// kernel removes them with the node's address, which is their source.
-    pub(crate) async fn restore_pod_routes(&self, held: &BTreeSet<IpNet>) -> io::Result<usize> {
+    pub(crate) async fn restore_pod_routes(&self, current: &BTreeSet<IpNet>) -> io::Result<usize> {
         let (state, mut written) = (self.state.lock().await, 0);
         for lease in state.leases.iter() {
-            for &address in lease.addresses.iter().filter(|address| !held.contains(&IpNet::from(**address))) {
+            for &address in lease.addresses.iter().filter(|address| !current.contains(&IpNet::from(**address))) {
                 // The interface disappears with the pod's network namespace, possibly before DEL.
-                if self.links.get(&lease.host_ifname).await?.is_some() {
-                    self.links.add_host_route(address, lease.host_ifindex, self.node_ip(address)).await?;
+                if self.interfaces.get(&lease.host_ifname).await?.is_some() {
+                    self.interfaces.add_host_route(address, lease.host_ifindex, self.node_ip(address)).await?;
                     written += 1;
                 }
             }
@@ -414,13 +416,13 @@ impl Network {
         self.node_ips.iter().find(|own| own.is_ipv4() == towards.is_ipv4()).copied()
     }
 
-    async fn detach(&self, links: &Links, state: &mut State, lease: &Attachment) -> Result<(), cni::Error> {
+    async fn detach(&self, interfaces: &Interfaces, state: &mut State, lease: &Attachment) -> Result<(), cni::Error> {
         if let Err(error) = self.endpoints.detached(lease) {
             tracing::error!(addresses = ?lease.addresses, error = format!("{error:#}"), "failed to remove endpoint from the datapath");
         }
         let failed = |error: io::Error| cni::Error::io(format!("removal of {}", lease.host_ifname), &error);
-        if let Some(link) = links.get(&lease.host_ifname).await.map_err(failed)? {
-            links.delete(link.index).await.map_err(failed)?;
+        if let Some(interface) = interfaces.get(&lease.host_ifname).await.map_err(failed)? {
+            interfaces.delete(interface.index).await.map_err(failed)?;
         }
         self.release_programs(lease);
         state.release_lease(lease).map_err(|error| cni::Error::io("lease file", &error))
@@ -429,7 +431,7 @@ impl Network {
     fn release_programs(&self, attachment: &Attachment) {
         if let Err(error) = self.endpoints.interface_removed(attachment) {
             tracing::warn!(
-                link = attachment.host_ifname,
+                interface = attachment.host_ifname,
                 error = format!("{error:#}"),
                 "failed to unpin the programs of a removed pod interface; the next start removes them"
             );
@@ -445,30 +447,30 @@ impl Network {
                 "failed to remove the endpoint of a failed ADD from the datapath"
             );
         }
-        let removed = match self.links.get(&attachment.host_ifname).await {
-            Ok(Some(link)) => self.links.delete(link.index).await,
+        let removed = match self.interfaces.get(&attachment.host_ifname).await {
+            Ok(Some(interface)) => self.interfaces.delete(interface.index).await,
             other => other.map(drop),
         };
         match removed {
             Ok(()) => self.release_programs(attachment),
-            Err(error) => tracing::warn!(link = attachment.host_ifname, %error, "failed to remove pod interface"),
+            Err(error) => tracing::warn!(interface = attachment.host_ifname, %error, "failed to remove pod interface"),
         }
     }
 
     /// Compares an attachment with the kernel's state.
     async fn verify_attachment(&self, lease: &Attachment) -> Result<(), String> {
-        let link = self.links.get(&lease.host_ifname).await.map_err(|error| error.to_string())?;
-        if link.is_none_or(|link| link.index != lease.host_ifindex) {
+        let interface = self.interfaces.get(&lease.host_ifname).await.map_err(|error| error.to_string())?;
+        if interface.is_none_or(|interface| interface.index != lease.host_ifindex) {
             return Err(format!("interface {} does not exist", lease.host_ifname));
         }
         let netns = Netns::open(&lease.netns).map_err(|error| format!("{}: {error}", lease.netns.display()))?;
-        let inside = Links::connect(&netns).await.map_err(|error| error.to_string())?;
-        let link = inside.get(&lease.ifname).await.map_err(|error| error.to_string())?;
-        let Some(link) = link else { return Err(format!("{} does not exist", lease.ifname)) };
-        if link.mac != Some(lease.pod_mac) {
-            return Err(format!("{} has another MAC address: {:?}", lease.ifname, link.mac));
+        let inside = Interfaces::connect(&netns).await.map_err(|error| error.to_string())?;
+        let interface = inside.get(&lease.ifname).await.map_err(|error| error.to_string())?;
+        let Some(interface) = interface else { return Err(format!("{} does not exist", lease.ifname)) };
+        if interface.mac != Some(lease.pod_mac) {
+            return Err(format!("{} has another MAC address: {:?}", lease.ifname, interface.mac));
         }
-        let addresses = inside.addresses(link.index).await.map_err(|error| error.to_string())?;
+        let addresses = inside.addresses(interface.index).await.map_err(|error| error.to_string())?;
         match lease.addresses.iter().find(|address| !addresses.contains(address)) {
             Some(address) => Err(format!("{} does not have the address {address}", lease.ifname)),
             None => Ok(()),
@@ -492,9 +494,9 @@ impl State {
 
     fn publish(&self) {
         let next: Vec<Attachment> = self.leases.iter().cloned().collect();
-        self.published.send_if_modified(|held| {
-            let changed = *held != next;
-            *held = next;
+        self.published.send_if_modified(|it| {
+            let changed = *it != next;
+            *it = next;
             changed
         });
     }
@@ -506,34 +508,34 @@ pub(crate) const fn gateway(address: IpAddr) -> IpAddr {
 }
 
 /// The MTU of the node's interface, or of the default route's interface.
-async fn uplink(links: &Links, name: Option<&str>) -> io::Result<Option<Link>> {
+async fn uplink(interfaces: &Interfaces, name: Option<&str>) -> io::Result<Option<Interface>> {
     if let Some(name) = name
-        && let Some(link) = links.get(name).await?
+        && let Some(interface) = interfaces.get(name).await?
     {
-        return Ok(Some(link));
+        return Ok(Some(interface));
     }
-    links.uplink().await
+    interfaces.uplink().await
 }
 
 /// Sets up loopback, addresses, neighbours, default routes and bandwidth limits inside the pod.
 async fn attach_pod_end(attachment: &Attachment, netns: &Netns, bandwidth: Bandwidth) -> io::Result<()> {
     let name = attachment.ifname.clone();
     let v6 = attachment.addresses.iter().any(IpAddr::is_ipv6);
-    netns.run(move || sysctl::prepare_pod_link(&name, v6)).await?;
-    let inside = Links::connect(netns).await?;
+    netns.run(move || sysctl::prepare_pod_interface(&name, v6)).await?;
+    let inside = Interfaces::connect(netns).await?;
     if let Some(loopback) = inside.get("lo").await? {
         inside.set_up(loopback.index).await?;
     }
-    let link = inside.get(&attachment.ifname).await?.ok_or(io::ErrorKind::NotFound)?;
-    inside.set_up(link.index).await?;
+    let interface = inside.get(&attachment.ifname).await?.ok_or(io::ErrorKind::NotFound)?;
+    inside.set_up(interface.index).await?;
     for &address in &attachment.addresses {
         let gateway = gateway(address);
-        inside.add_address(link.index, address).await?;
-        inside.add_neighbour(link.index, gateway, attachment.host_mac).await?;
-        inside.add_host_route(gateway, link.index, None).await?;
-        inside.add_default_route(gateway, link.index).await?;
+        inside.add_address(interface.index, address).await?;
+        inside.add_neighbour(interface.index, gateway, attachment.host_mac).await?;
+        inside.add_host_route(gateway, interface.index, None).await?;
+        inside.add_default_route(gateway, interface.index).await?;
     }
-    let limited = bandwidth.apply(&inside, link.index).await;
+    let limited = bandwidth.apply(&inside, interface.index).await;
     limited.map_err(|error| io::Error::new(error.kind(), format!("bandwidth limit: {error}")))
 }
 
@@ -551,9 +553,9 @@ fn host_ifname(key: &AttachmentKey) -> String {
 /// # Errors
 /// A netlink request fails.
 pub async fn remove_pod_interfaces() -> io::Result<()> {
-    let links = Links::connect(&Netns::current()?).await?;
-    for link in links.list().await?.iter().filter(|link| link.name.starts_with(HOST_PREFIX)) {
-        links.delete(link.index).await?;
+    let interfaces = Interfaces::connect(&Netns::current()?).await?;
+    for interface in interfaces.list().await?.iter().filter(|interface| interface.name.starts_with(HOST_PREFIX)) {
+        interfaces.delete(interface.index).await?;
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use rtnetlink::packet_route::route::{
 };
 use skep_netmodel::{Hop, RouteSpec};
 
-use crate::link::{Links, route_to};
+use crate::interface::{Interfaces, route_to};
 use crate::netns::Netns;
 use crate::network::Network;
 use crate::overlay::OVERLAY;
@@ -55,9 +55,9 @@ pub struct RouteRefused {
 /// # Errors
 /// Routes cannot be listed or removed.
 pub async fn remove_routes() -> io::Result<()> {
-    let links = Links::connect(&Netns::current()?).await?;
-    for route in links.routes().await?.into_iter().filter(|route| route.header.protocol == PROTOCOL) {
-        links.remove_route(route).await?;
+    let interfaces = Interfaces::connect(&Netns::current()?).await?;
+    for route in interfaces.routes().await?.into_iter().filter(|route| route.header.protocol == PROTOCOL) {
+        interfaces.remove_route(route).await?;
     }
     Ok(())
 }
@@ -80,14 +80,14 @@ impl Network {
     /// # Errors
     /// Routes cannot be listed, restored or removed.
     pub async fn sync_routes(&self, specs: &[RouteSpec], vni: u32) -> io::Result<RoutesApplied> {
-        let (held, others): (Vec<_>, Vec<_>) =
-            self.links.routes().await?.into_iter().partition(|route| route.header.protocol == PROTOCOL);
-        let overlay = self.links.get(OVERLAY).await?.map(|link| link.index);
+        let (existing, others): (Vec<_>, Vec<_>) =
+            self.interfaces.routes().await?.into_iter().partition(|route| route.header.protocol == PROTOCOL);
+        let overlay = self.interfaces.get(OVERLAY).await?.map(|interface| interface.index);
         let mut applied = RoutesApplied::default();
-        let current: BTreeSet<RouteSpec> = held.iter().filter_map(decode).collect();
+        let current: BTreeSet<RouteSpec> = existing.iter().filter_map(decode).collect();
         for spec in specs.iter().filter(|spec| !current.contains(spec)) {
             let wanted = self.route(spec, overlay, vni);
-            match async { self.links.replace_route(wanted?).await }.await {
+            match async { self.interfaces.replace_route(wanted?).await }.await {
                 Ok(()) => applied.written += 1,
                 Err(error) if matches!(spec.hop, Hop::Via(_)) && is_off_link(&error) => {
                     applied.indirect.push(spec.clone());
@@ -100,10 +100,10 @@ impl Network {
         for spec in &applied.indirect {
             prefixes.remove(&spec.prefix);
         }
-        for route in held {
+        for route in existing {
             // Only the prefix is compared: a route with another gateway was replaced above.
             if prefix(&route).is_none_or(|prefix| !prefixes.contains(&prefix)) {
-                self.links.remove_route(route).await?;
+                self.interfaces.remove_route(route).await?;
                 applied.removed += 1;
             }
         }
@@ -118,8 +118,8 @@ impl Network {
     /// # Errors
     /// A netlink request fails.
     pub async fn routes(&self) -> io::Result<Vec<RouteSpec>> {
-        let held = self.links.routes().await?;
-        let own = held.iter().filter(|route| route.header.protocol == PROTOCOL);
+        let routes = self.interfaces.routes().await?;
+        let own = routes.iter().filter(|route| route.header.protocol == PROTOCOL);
         let mut specs: Vec<RouteSpec> = own.filter_map(decode).collect();
         specs.sort_unstable();
         Ok(specs)

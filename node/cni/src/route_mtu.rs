@@ -9,14 +9,14 @@ use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, R
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use skep_netmodel::{NextHop, RouteMtu, plan_route_mtus};
 
-use crate::link::Links;
+use crate::interface::Interfaces;
 
 /// A routing table, and a source prefix. Routes for different sources do not override each other.
 type Table = (u32, Ipv6Net);
 
 /// The routes that have an MTU, and those that override them.
-pub(crate) async fn observe_route_mtus(links: &Links) -> io::Result<Vec<RouteMtu>> {
-    let routes = links.routes_v6().await?;
+pub(crate) async fn observe_route_mtus(interfaces: &Interfaces) -> io::Result<Vec<RouteMtu>> {
+    let routes = interfaces.routes_v6().await?;
     Ok(plan_route_mtus(&routes.iter().filter_map(decode).flatten().collect::<Vec<_>>()))
 }
 

@@ -54,14 +54,14 @@ pub(crate) fn prepare_node(v6: bool) -> io::Result<()> {
 ///
 /// # Errors
 /// The setting cannot be written.
-pub fn accept_router_advertisements(link: &str) -> io::Result<()> {
-    let name = format!("ipv6/conf/{link}/accept_ra");
-    let listens = fs::read_to_string(path(&name)).is_ok_and(|held| held.trim() == "1");
+pub fn accept_router_advertisements(interface: &str) -> io::Result<()> {
+    let name = format!("ipv6/conf/{interface}/accept_ra");
+    let listens = fs::read_to_string(path(&name)).is_ok_and(|it| it.trim() == "1");
     if listens { set(&name, "2") } else { Ok(()) }
 }
 
 /// The node's end of a pod's veth.
-pub(crate) fn prepare_host_link(ifname: &str, v6: bool) -> io::Result<()> {
+pub(crate) fn prepare_host_interface(ifname: &str, v6: bool) -> io::Result<()> {
     set(&format!("ipv4/conf/{ifname}/rp_filter"), "0")?;
     set(&format!("ipv4/conf/{ifname}/forwarding"), "1")?;
     set(&format!("ipv4/conf/{ifname}/send_redirects"), "0")?;
@@ -82,7 +82,7 @@ pub(crate) fn prepare_overlay(name: &str) -> io::Result<()> {
 }
 
 /// For the pod's end of the veth pair. Its configuration comes from the node alone.
-pub(crate) fn prepare_pod_link(ifname: &str, v6: bool) -> io::Result<()> {
+pub(crate) fn prepare_pod_interface(ifname: &str, v6: bool) -> io::Result<()> {
     disable_autoconfiguration(ifname)?;
     if v6 { set(&format!("ipv6/conf/{ifname}/disable_ipv6"), "0") } else { Ok(()) }
 }
@@ -104,7 +104,7 @@ fn path(name: &str) -> PathBuf {
 fn set(name: &str, value: &str) -> io::Result<()> {
     let path = path(name);
     // Reads the value first: some hosts mount these files read-only, with the right value in them.
-    if fs::read_to_string(&path).is_ok_and(|held| held.trim() == value) {
+    if fs::read_to_string(&path).is_ok_and(|it| it.trim() == value) {
         return Ok(());
     }
     fs::write(&path, value).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))

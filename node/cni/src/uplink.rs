@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::custom_routing::Routing;
-use crate::link::{Link, Links};
+use crate::interface::{Interface, Interfaces};
 use crate::netns::Netns;
 use crate::network::HOST_PREFIX;
 use crate::route_mtu::{may_change_mtus, observe_route_mtus};
@@ -75,25 +75,25 @@ impl Uplinks {
         // numbers that other processes chose.
         let (connection, _, mut events) = node.run(|| rtnetlink::new_multicast_connection(&EVENTS)).await?;
         let reader = tokio::spawn(connection);
-        let links = Links::connect(&node).await?;
+        let interfaces = Interfaces::connect(&node).await?;
         let mut ignored = BTreeSet::new();
-        let (sender, seen) = watch::channel(observe(&links, &names, &mut ignored).await?);
-        let mut routing = Routing::observe(&links).await?;
+        let (sender, seen) = watch::channel(observe(&interfaces, &names, &mut ignored).await?);
+        let mut routing = Routing::observe(&interfaces).await?;
         let (routing_sender, custom_routing) = watch::channel(routing.is_custom);
-        let (mtu_sender, route_mtus) = watch::channel(observe_route_mtus(&links).await?);
+        let (mtu_sender, route_mtus) = watch::channel(observe_route_mtus(&interfaces).await?);
         let observer = tokio::spawn(async move {
-            let [mut links_changed, mut mtus_changed, mut routing_changed] = [false; 3];
+            let [mut interfaces_changed, mut mtus_changed, mut routing_changed] = [false; 3];
             while let Some(first) = events.next().await {
                 // One read covers all pending events, and those that the kernel dropped.
                 for (event, _) in std::iter::successors(Some(first), |_| events.next().now_or_never().flatten()) {
-                    links_changed |= may_change_uplinks(&event);
+                    interfaces_changed |= may_change_uplinks(&event);
                     mtus_changed |= may_change_mtus(&event, !mtu_sender.borrow().is_empty());
                     routing_changed |= routing.is_outdated_by(&event);
                 }
-                publish(&sender, &mut links_changed, observe(&links, &names, &mut ignored)).await;
-                publish(&mtu_sender, &mut mtus_changed, observe_route_mtus(&links)).await;
+                publish(&sender, &mut interfaces_changed, observe(&interfaces, &names, &mut ignored)).await;
+                publish(&mtu_sender, &mut mtus_changed, observe_route_mtus(&interfaces)).await;
                 let is_custom = async {
-                    routing = Routing::observe(&links).await?;
+                    routing = Routing::observe(&interfaces).await?;
                     Ok(routing.is_custom)
                 };
                 publish(&routing_sender, &mut routing_changed, is_custom).await;
@@ -143,7 +143,7 @@ async fn publish<T: PartialEq>(
     match skep_supervisor::catch_future(observation).await.map_err(io::Error::other).flatten() {
         Ok(now) => {
             *is_outdated = false;
-            sender.send_if_modified(|held| std::mem::replace(held, now) != *held);
+            sender.send_if_modified(|it| std::mem::replace(it, now) != *it);
         }
         Err(error) => tracing::warn!(%error, "failed to list interfaces or routes; retrying at the next event"),
     }
@@ -153,8 +153,8 @@ async fn publish<T: PartialEq>(
 fn may_change_uplinks(event: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
     let NetlinkPayload::InnerMessage(message) = &event.payload else { return true };
     match message {
-        NewLink(link) | DelLink(link) => {
-            !link.attributes.iter().any(|one| matches!(one, LinkAttribute::IfName(name) if is_internal(name)))
+        NewLink(interface) | DelLink(interface) => {
+            !interface.attributes.iter().any(|one| matches!(one, LinkAttribute::IfName(name) if is_internal(name)))
         }
         NewAddress(address) | DelAddress(address) => address.header.scope != AddressScope::Link,
         NewRoute(route) | DelRoute(route) => route.header.destination_prefix_length <= 1,
@@ -168,26 +168,28 @@ fn is_internal(name: &str) -> bool {
 }
 
 /// `ignored` has the interfaces that a warning has named.
-async fn observe(links: &Links, names: &[String], ignored: &mut BTreeSet<u32>) -> io::Result<Vec<Uplink>> {
+async fn observe(interfaces: &Interfaces, names: &[String], ignored: &mut BTreeSet<u32>) -> io::Result<Vec<Uplink>> {
     let mut all = Vec::new();
     for name in names {
         // This also finds an interface by its alternative name.
-        all.extend(links.get(name).await?.map(|link| (Link { name: name.clone(), ..link }, false)));
+        all.extend(interfaces.get(name).await?.map(|interface| (Interface { name: name.clone(), ..interface }, false)));
     }
-    let mut others = links.list().await?;
+    let mut others = interfaces.list().await?;
     let shared: BTreeSet<_> =
         others.iter().filter(|port| port.kind.as_deref() != Some("veth")).filter_map(|port| port.controller).collect();
-    others.retain(|link| !is_internal(&link.name) && all.iter().all(|(named, _)| named.index != link.index));
-    all.extend(others.into_iter().map(|link| (link, true)));
-    ignored.retain(|index| all.iter().any(|(link, _)| link.index == *index));
+    others.retain(|interface| {
+        !is_internal(&interface.name) && all.iter().all(|(named, _)| named.index != interface.index)
+    });
+    all.extend(others.into_iter().map(|interface| (interface, true)));
+    ignored.retain(|index| all.iter().any(|(interface, _)| interface.index == *index));
     let mut uplinks = Vec::new();
-    for (Link { name, index, may_have_routes, has_known_header, kind, .. }, is_secondary) in all {
-        let addresses = links.addresses_beyond(index).await?;
+    for (Interface { name, index, may_have_routes, has_known_header, kind, .. }, is_secondary) in all {
+        let addresses = interfaces.addresses_beyond(index).await?;
         if is_secondary && addresses.is_empty() && !(may_have_routes && has_known_header) {
             continue;
         }
         if has_known_header {
-            let gateway_v6 = links.gateway_v6(index).await?;
+            let gateway_v6 = interfaces.gateway_v6(index).await?;
             let [is_veth, is_bridge] = ["veth", "bridge"].map(|it| kind.as_deref() == Some(it));
             let has_containers = is_bridge && !shared.contains(&index);
             uplinks.push(Uplink { name, index, addresses, gateway_v6, is_veth, is_secondary, has_containers });

@@ -21,7 +21,7 @@ use rtnetlink::{IpVersion, LinkWireguard};
 use skep_netmodel::{WIREGUARD_DEVICES, WireGuardPeer, WireGuardSpec, wireguard_ports};
 use tokio::task::JoinHandle;
 
-use crate::link::{Links, host_prefix_len, into_io, route_to};
+use crate::interface::{Interfaces, host_prefix_len, into_io, route_to};
 use crate::netns::Netns;
 use crate::route::prefix;
 
@@ -41,7 +41,7 @@ const PROBE_INTERVAL_S: u16 = 5;
 /// A node's WireGuard devices. Methods must not change them concurrently.
 #[derive(Debug)]
 pub struct WireGuard {
-    links: Links,
+    interfaces: Interfaces,
     handle: WireguardHandle,
     connection: JoinHandle<()>,
     /// Interface indexes, in the order of [`WIREGUARD_DEVICES`].
@@ -74,28 +74,28 @@ pub struct PeerStatus {
 
 impl WireGuard {
     /// Creates the devices in the node's network namespace, or adopts them. Their packets leave
-    /// through `link`, and are `overhead` bytes longer than the packets inside.
+    /// through `interface`, and are `overhead` bytes longer than the packets inside.
     ///
     /// # Errors
     /// The kernel has no WireGuard, or a UDP port is in use.
-    pub async fn open(netns: Option<&Path>, link: &str, overhead: u32) -> io::Result<Self> {
+    pub async fn open(netns: Option<&Path>, interface: &str, overhead: u32) -> io::Result<Self> {
         let node = netns.map_or_else(Netns::current, Netns::open)?;
-        let links = Links::connect(&node).await?;
-        let missing = || io::Error::new(io::ErrorKind::NotFound, format!("interface {link} not found"));
-        let mtu = links.get(link).await?.ok_or_else(missing)?.mtu.saturating_sub(overhead);
+        let interfaces = Interfaces::connect(&node).await?;
+        let missing = || io::Error::new(io::ErrorKind::NotFound, format!("interface {interface} not found"));
+        let mtu = interfaces.get(interface).await?.ok_or_else(missing)?.mtu.saturating_sub(overhead);
         let (connection, handle, _messages) = node.run(nl_wireguard::new_connection).await?;
-        let mut new = Self { links, handle, connection: tokio::spawn(connection), devices: Vec::new() };
+        let mut new = Self { interfaces, handle, connection: tokio::spawn(connection), devices: Vec::new() };
         for (device, (name, port)) in WIREGUARD_DEVICES.into_iter().zip(wireguard_ports()).enumerate() {
-            if new.links.get(name).await?.is_none() {
-                let added = new.links.handle.link().add(LinkWireguard::new(name).build()).execute().await;
+            if new.interfaces.get(name).await?.is_none() {
+                let added = new.interfaces.handle.link().add(LinkWireguard::new(name).build()).execute().await;
                 added.map_err(into_io).map_err(explain_missing_module)?;
             }
-            let index = new.links.get(name).await?.ok_or(io::ErrorKind::NotFound)?.index;
+            let index = new.interfaces.get(name).await?.ok_or(io::ErrorKind::NotFound)?.index;
             new.devices.push(index);
             new.configure(device, |config| config.listen_port = Some(port)).await?;
-            new.links.set_mtu(index, mtu).await?;
+            new.interfaces.set_mtu(index, mtu).await?;
             node.run(|| crate::sysctl::prepare_overlay(name)).await?;
-            let up = new.links.set_up(index).await;
+            let up = new.interfaces.set_up(index).await;
             up.map_err(|error| io::Error::new(error.kind(), format!("listen on UDP port {port}: {error}")))?;
         }
         Ok(new)
@@ -113,7 +113,7 @@ impl WireGuard {
             keys.push(device.public_key);
         }
         status.keys = [0, 2].map(|first| keys[first].clone().filter(|_| keys[first] == keys[first + 1]));
-        for route in own_routes(&self.links).await? {
+        for route in own_routes(&self.interfaces).await? {
             let is_device = |index: &u32| route.attributes.contains(&RouteAttribute::Oif(*index));
             status
                 .routes
@@ -144,27 +144,28 @@ impl WireGuard {
     ///
     /// # Errors
     /// Another netlink request fails.
-    pub async fn apply(&self, spec: &WireGuardSpec, held: &WireGuardStatus) -> io::Result<Vec<(IpAddr, io::Error)>> {
-        for (device, (wanted, held)) in spec.peers.iter().zip(&held.peers).enumerate() {
-            let is_held = |key: &String, peer: &WireGuardPeer| {
-                held.get(key)
+    pub async fn apply(&self, spec: &WireGuardSpec, status: &WireGuardStatus) -> io::Result<Vec<(IpAddr, io::Error)>> {
+        for (device, (wanted, entry)) in spec.peers.iter().zip(&status.peers).enumerate() {
+            let is_configured = |key: &String, peer: &WireGuardPeer| {
+                entry
+                    .get(key)
                     .is_some_and(|it| it.spec.addresses == peer.addresses && it.spec.is_probed == peer.is_probed)
             };
-            let changed = wanted.iter().filter(|(key, peer)| !is_held(key, peer));
-            let encode = |(key, peer): (&String, _)| encode_peer(key, peer, held.get(key));
+            let changed = wanted.iter().filter(|(key, peer)| !is_configured(key, peer));
+            let encode = |(key, peer): (&String, _)| encode_peer(key, peer, entry.get(key));
             self.set_peers(device, changed.map(encode).collect()).await?;
         }
         let mut refused = Vec::new();
-        for (&end, &device) in spec.routes.iter().filter(|(end, device)| held.routes.get(end) != Some(device)) {
+        for (&end, &device) in spec.routes.iter().filter(|(end, device)| status.routes.get(end) != Some(device)) {
             let route =
                 route(end, host_prefix_len(end))?.output_interface(self.devices[device]).scope(RouteScope::Link);
-            refused.extend(self.links.replace_route(route.build()).await.err().map(|error| (end, error)));
+            refused.extend(self.interfaces.replace_route(route.build()).await.err().map(|error| (end, error)));
         }
-        for &end in held.routes.keys().filter(|end| !spec.routes.contains_key(end)) {
-            self.links.remove_route(route(end, host_prefix_len(end))?.scope(RouteScope::NoWhere).build()).await?;
+        for &end in status.routes.keys().filter(|end| !spec.routes.contains_key(end)) {
+            self.interfaces.remove_route(route(end, host_prefix_len(end))?.scope(RouteScope::NoWhere).build()).await?;
         }
-        for (device, (wanted, held)) in spec.peers.iter().zip(&held.peers).enumerate() {
-            let gone = held.keys().filter(|key| !wanted.contains_key(*key));
+        for (device, (wanted, entry)) in spec.peers.iter().zip(&status.peers).enumerate() {
+            let gone = entry.keys().filter(|key| !wanted.contains_key(*key));
             self.set_peers(device, gone.map(|key| WireguardPeerParsed::remove(key)).collect()).await?;
         }
         Ok(refused)
@@ -180,16 +181,22 @@ impl WireGuard {
         let unreachable = route(any, 0)?.kind(RouteType::Unreachable).build();
         match is_required {
             // Rewriting it would be taken for a change of the node's routes.
-            true if own_routes(&self.links).await?.iter().any(|it| {
+            true if own_routes(&self.interfaces).await?.iter().any(|it| {
                 it.header.kind == RouteType::Unreachable
                     && it.header.address_family == unreachable.header.address_family
             }) => {}
-            true => self.links.replace_route(unreachable.clone()).await?,
-            false => self.links.remove_route(unreachable.clone()).await?,
+            true => self.interfaces.replace_route(unreachable.clone()).await?,
+            false => self.interfaces.remove_route(unreachable.clone()).await?,
         }
         let ports = RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port });
-        let mut rule =
-            self.links.handle.rule().add().table_id(TABLE.into()).priority(TABLE.into()).action(RuleAction::ToTable);
+        let mut rule = self
+            .interfaces
+            .handle
+            .rule()
+            .add()
+            .table_id(TABLE.into())
+            .priority(TABLE.into())
+            .action(RuleAction::ToTable);
         rule.message_mut().header.family = unreachable.header.address_family;
         rule.message_mut().attributes.extend([
             RuleAttribute::Protocol(PROTOCOL),
@@ -200,7 +207,7 @@ impl WireGuard {
         ]);
         match rule.execute().await.map_err(into_io) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-            _ => remove_rules(&self.links, Some(&ports)).await,
+            _ => remove_rules(&self.interfaces, Some(&ports)).await,
         }
     }
 
@@ -228,33 +235,33 @@ impl Drop for WireGuard {
 /// # Errors
 /// A netlink request fails.
 pub async fn remove_wireguard() -> io::Result<()> {
-    let links = Links::connect(&Netns::current()?).await?;
-    if links.get(WIREGUARD_DEVICES[0]).await?.is_none() {
+    let interfaces = Interfaces::connect(&Netns::current()?).await?;
+    if interfaces.get(WIREGUARD_DEVICES[0]).await?.is_none() {
         return Ok(());
     }
-    remove_rules(&links, None).await?;
-    for route in own_routes(&links).await? {
-        links.remove_route(route).await?;
+    remove_rules(&interfaces, None).await?;
+    for route in own_routes(&interfaces).await? {
+        interfaces.remove_route(route).await?;
     }
     for name in WIREGUARD_DEVICES.into_iter().rev() {
-        if let Some(device) = links.get(name).await? {
-            links.delete(device.index).await?;
+        if let Some(device) = interfaces.get(name).await? {
+            interfaces.delete(device.index).await?;
         }
     }
     Ok(())
 }
 
 /// Removes the routing table's rules, except those with the attribute `kept`.
-async fn remove_rules(links: &Links, kept: Option<&RuleAttribute>) -> io::Result<()> {
+async fn remove_rules(interfaces: &Interfaces, kept: Option<&RuleAttribute>) -> io::Result<()> {
     for family in [IpVersion::V4, IpVersion::V6] {
-        let rules: Vec<_> = links.handle.rule().get(family).execute().try_collect().await.map_err(into_io)?;
+        let rules: Vec<_> = interfaces.handle.rule().get(family).execute().try_collect().await.map_err(into_io)?;
         let is_stale = |attributes: &[RuleAttribute]| {
             attributes.contains(&RuleAttribute::Protocol(PROTOCOL))
                 && kept.is_none_or(|kept| !attributes.contains(kept))
         };
         for rule in rules.into_iter().filter(|rule| rule.header.table == TABLE && is_stale(&rule.attributes)) {
             // A host without IPv6 lists the rules of IPv4 again, and finds none to remove.
-            match links.handle.rule().del(rule).execute().await.map_err(into_io) {
+            match interfaces.handle.rule().del(rule).execute().await.map_err(into_io) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
             }
@@ -277,19 +284,19 @@ fn route(to: IpAddr, len: u8) -> io::Result<rtnetlink::RouteMessageBuilder<IpAdd
     Ok(route_to(to, len)?.table_id(TABLE.into()).protocol(PROTOCOL))
 }
 
-async fn own_routes(links: &Links) -> io::Result<Vec<RouteMessage>> {
+async fn own_routes(interfaces: &Interfaces) -> io::Result<Vec<RouteMessage>> {
     let is_own = |route: &RouteMessage| route.header.table == TABLE && route.header.protocol == PROTOCOL;
-    Ok(links.routes().await?.into_iter().filter(is_own).collect())
+    Ok(interfaces.routes().await?.into_iter().filter(is_own).collect())
 }
 
-fn encode_peer(key: &str, spec: &WireGuardPeer, held: Option<&PeerStatus>) -> WireguardPeerParsed {
+fn encode_peer(key: &str, spec: &WireGuardPeer, current: Option<&PeerStatus>) -> WireguardPeerParsed {
     let allowed =
         |&ip_addr: &IpAddr| WireguardIpAddress { ip_addr, prefix_length: host_prefix_len(ip_addr), flags: None };
     let mut peer = WireguardPeerParsed::default();
     peer.public_key = Some(key.to_owned());
     peer.persistent_keepalive = Some(if spec.is_probed { PROBE_INTERVAL_S } else { 0 });
     // While the kernel replaces the addresses, it drops the peer's packets.
-    if held.is_none_or(|held| held.spec.addresses != spec.addresses) {
+    if current.is_none_or(|it| it.spec.addresses != spec.addresses) {
         (peer.endpoint, peer.allowed_ips) = (Some(spec.endpoint), Some(spec.addresses.iter().map(allowed).collect()));
         peer.flags = Some(vec![WireguardParsedPeerFlags::ReplaceAllowedIps]);
     }

@@ -231,7 +231,7 @@ fn enable_controllers(dir: &Path) {
     let Ok(controllers) = fs::read_to_string(dir.join("cgroup.controllers")) else { return };
     // Each write takes the kernel's global cgroup lock, even if it changes nothing.
     let enabled = fs::read_to_string(dir.join("cgroup.subtree_control")).unwrap_or_default();
-    let is_missing = |controller: &&str| enabled.split_ascii_whitespace().all(|held| held != *controller);
+    let is_missing = |controller: &&str| enabled.split_ascii_whitespace().all(|it| it != *controller);
     for controller in controllers.split_ascii_whitespace().filter(is_missing) {
         if let Err(error) = fs::write(dir.join("cgroup.subtree_control"), format!("+{controller}")) {
             tracing::debug!(controller, ?dir, %error, "failed to enable cgroup controller");
@@ -245,8 +245,8 @@ fn inherit_cpuset(dir: &Path) -> Result<(), CgroupError> {
     let Some(parent) = dir.parent() else { return Ok(()) };
     for name in ["cpuset.cpus", "cpuset.mems"] {
         let path = dir.join(name);
-        let held = fs::read_to_string(&path).map_err(|source| file(&path, source))?;
-        if held.trim().is_empty() {
+        let current = fs::read_to_string(&path).map_err(|source| file(&path, source))?;
+        if current.trim().is_empty() {
             let inherited = fs::read_to_string(parent.join(name)).map_err(|source| file(&parent.join(name), source))?;
             fs::write(&path, inherited.trim()).map_err(|source| file(&path, source))?;
         }

@@ -38,9 +38,9 @@ impl Client {
     /// The runtime is not containerd, or has no such image.
     pub async fn view_image(&self, image: &str, key: &str) -> Result<Vec<Mount>, Error> {
         let mut snapshots = self.snapshots.clone();
-        let held = MountsRequest { snapshotter: SNAPSHOTTER.to_owned(), key: key.to_owned() };
-        if let Ok(held) = snapshots.mounts(in_namespace(held)).await {
-            return Ok(held.into_inner().mounts);
+        let request = MountsRequest { snapshotter: SNAPSHOTTER.to_owned(), key: key.to_owned() };
+        if let Ok(request) = snapshots.mounts(in_namespace(request)).await {
+            return Ok(request.into_inner().mounts);
         }
         let named = Some(v1::ImageSpec { image: image.to_owned(), ..v1::ImageSpec::default() });
         let status = self.image_status(v1::ImageStatusRequest { image: named, verbose: true }).await?;

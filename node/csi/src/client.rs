@@ -139,8 +139,8 @@ impl Driver {
     /// # Errors
     /// The call failed.
     pub async fn capabilities(&self) -> Result<Vec<Capability>, Error> {
-        let held = answer(self.node.clone().node_get_capabilities(v1::NodeGetCapabilitiesRequest {}).await)?;
-        let types = held.capabilities.into_iter().filter_map(|capability| match capability.r#type {
+        let capabilities = answer(self.node.clone().node_get_capabilities(v1::NodeGetCapabilitiesRequest {}).await)?;
+        let types = capabilities.capabilities.into_iter().filter_map(|capability| match capability.r#type {
             Some(Type::Rpc(Rpc { r#type })) => Capability::try_from(r#type).ok(),
             None => None,
         });

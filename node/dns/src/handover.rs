@@ -15,7 +15,7 @@ use std::sync::Arc;
 use skep_handover::{Peer, receive_sockets, send_sockets};
 
 use crate::Change;
-use crate::link::Sockets;
+use crate::interface::Sockets;
 
 const SOCKET_FILE: &str = "server.sock";
 const ZONE: u8 = b'Z';

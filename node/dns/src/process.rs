@@ -16,7 +16,7 @@ use tokio::process::{Child, ChildStdin};
 use tracing::level_filters::LevelFilter;
 
 use crate::pressure::read_reports;
-use crate::{Change, PodLink, Stub};
+use crate::{Change, PodInterface, Stub};
 
 /// The name under which the binary acts as the DNS server.
 pub(crate) const NAME: &str = "skep-dns";
@@ -47,7 +47,9 @@ pub struct Options {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Start {
     pub(crate) options: Options,
-    pub(crate) links: Vec<PodLink>,
+    // The server may be a binary of another version.
+    #[serde(rename = "links")]
+    pub(crate) interfaces: Vec<PodInterface>,
     pub(crate) log_filter: String,
 }
 
@@ -55,7 +57,8 @@ pub(crate) struct Start {
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Input {
     Zone(Change),
-    Links(Vec<PodLink>),
+    #[serde(rename = "Links")]
+    Interfaces(Vec<PodInterface>),
 }
 
 /// A running DNS server. It keeps answering from its last state when this value is dropped or the
@@ -73,17 +76,17 @@ pub fn is_server(argv0: &OsStr) -> bool {
 }
 
 impl Process {
-    /// Starts the caller's binary as a server for host processes and the pods of `links`. The
+    /// Starts the caller's binary as a server for host processes and the pods of `interfaces`. The
     /// server inherits the caller's namespaces and cgroup.
     ///
     /// # Errors
     /// The process cannot be started, or exits at once.
-    pub async fn start(options: Options, links: Vec<PodLink>) -> io::Result<Self> {
+    pub async fn start(options: Options, interfaces: Vec<PodInterface>) -> io::Result<Self> {
         let (child, input, output) = skep_handover::spawn(NAME, skep_handover::own_binary(NAME))?;
         tokio::spawn(read_reports(output));
         let mut process = Self { child, input };
         let log_filter = format!("warn,skep_dns={}", LevelFilter::current());
-        process.send(&Start { options, links, log_filter }).await?;
+        process.send(&Start { options, interfaces, log_filter }).await?;
         Ok(process)
     }
 
@@ -99,8 +102,8 @@ impl Process {
     ///
     /// # Errors
     /// The server has exited, or hangs.
-    pub async fn set_links(&mut self, links: Vec<PodLink>) -> io::Result<()> {
-        self.send(&Input::Links(links)).await
+    pub async fn set_interfaces(&mut self, interfaces: Vec<PodInterface>) -> io::Result<()> {
+        self.send(&Input::Interfaces(interfaces)).await
     }
 
     /// Waits until the server exits. Cancel safe.

@@ -72,10 +72,10 @@ impl Resolver {
 
     fn upstreams(&self) -> Arc<Upstreams> {
         let servers = Arc::clone(&self.servers.lock());
-        let mut held = self.upstreams.lock();
-        held.take_if(|(former, _)| !Arc::ptr_eq(former, &servers));
+        let mut upstreams = self.upstreams.lock();
+        upstreams.take_if(|(former, _)| !Arc::ptr_eq(former, &servers));
         let new = || (Arc::clone(&servers), Arc::new(Upstreams::new(&servers, &self.stubs)));
-        Arc::clone(&held.get_or_insert_with(new).1)
+        Arc::clone(&upstreams.get_or_insert_with(new).1)
     }
 
     /// The resolver of one namespace, or those of all.

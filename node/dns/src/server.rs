@@ -14,13 +14,13 @@ use tokio::net::unix::pipe;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::links::Links;
+use crate::interfaces::Interfaces;
 use crate::policy::Policy;
 use crate::process::{Input, NAME, Start};
 use crate::resolver::Resolver;
 use crate::zone::Zone;
 use crate::zone_file::ZoneFile;
-use crate::{Change, Options, PORT, PodLink, control, handover, health};
+use crate::{Change, Options, PORT, PodInterface, control, handover, health};
 
 /// The interval for retrying failed interfaces, rereading `resolv.conf` and reporting pressure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -34,8 +34,8 @@ struct Server {
     options: Options,
     zone: Arc<RwLock<Zone>>,
     resolver: Arc<Resolver>,
-    wanted: Vec<PodLink>,
-    links: Links,
+    wanted: Vec<PodInterface>,
+    interfaces: Interfaces,
     upstreams: Vec<IpAddr>,
 }
 
@@ -55,7 +55,7 @@ pub fn server_main() -> ExitCode {
 
 async fn run() -> io::Result<()> {
     let mut daemon = BufReader::new(pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?).lines();
-    let Start { options, links: wanted, log_filter } =
+    let Start { options, interfaces: wanted, log_filter } =
         serde_json::from_str(&daemon.next_line().await?.unwrap_or_default())?;
     let log = skep_telemetry::Settings { json: true, filter: log_filter, traces: None, service: NAME };
     skep_telemetry::init(&log).map_err(io::Error::other)?;
@@ -73,11 +73,11 @@ async fn run() -> io::Result<()> {
     resolver.policy =
         options.pin_dir.as_deref().and_then(|dir| Policy::open(dir, options.fqdn_ttl_min_s)).map(Arc::new);
     let resolver = Arc::new(resolver);
-    let links = Links::new(options.addresses.clone(), Arc::clone(&resolver), inheritance.sockets);
-    if let Err(error) = control::start(&options.dir, Arc::clone(&links.logs), Arc::clone(&resolver)) {
+    let interfaces = Interfaces::new(options.addresses.clone(), Arc::clone(&resolver), inheritance.sockets);
+    if let Err(error) = control::start(&options.dir, Arc::clone(&interfaces.logs), Arc::clone(&resolver)) {
         tracing::warn!(%error, "failed to open the stats socket; DNS metrics are unavailable");
     }
-    let mut server = Server { options, zone: Arc::clone(&zone), resolver, wanted, links, upstreams: Vec::new() };
+    let mut server = Server { options, zone: Arc::clone(&zone), resolver, wanted, interfaces, upstreams: Vec::new() };
     let snapshot: Vec<Change> = serde_json::from_slice(&{ inheritance.zone }).unwrap_or_else(|_| file.load());
     snapshot.into_iter().for_each(|change| server.apply(change));
     server.check();
@@ -89,7 +89,7 @@ async fn run() -> io::Result<()> {
         _ = terminate.recv() => {}
     }
     drop(listener);
-    let _unfinished = tokio::time::timeout(DRAIN_TIMEOUT, server.links.drain()).await;
+    let _unfinished = tokio::time::timeout(DRAIN_TIMEOUT, server.interfaces.drain()).await;
     Ok(())
 }
 
@@ -126,9 +126,9 @@ impl Server {
                 self.apply(change);
                 file.mark_changed();
             }
-            Ok(Input::Links(links)) => {
-                self.wanted = links;
-                self.links.sync(&self.wanted);
+            Ok(Input::Interfaces(interfaces)) => {
+                self.wanted = interfaces;
+                self.interfaces.sync(&self.wanted);
             }
             // The daemon died while it wrote the line.
             Err(error) => tracing::warn!(%error, "ignoring a malformed line from the daemon"),
@@ -142,7 +142,7 @@ impl Server {
     }
 
     fn hand_over(&self, stream: UnixStream) {
-        let (sockets, zone) = (self.links.sockets(), self.zone.read().snapshot());
+        let (sockets, zone) = (self.interfaces.sockets(), self.zone.read().snapshot());
         tokio::task::spawn_blocking(move || {
             if let Err(error) = stream.into_std().and_then(|stream| handover::send(&stream, &sockets, &zone)) {
                 tracing::warn!(%error, "failed to hand over to a new DNS server");
@@ -153,9 +153,9 @@ impl Server {
     fn check(&mut self) {
         self.read_upstreams();
         health::check(self.upstreams.iter().map(|ip| (*ip, PORT).into()), &self.options.stubs);
-        self.links.logs.sweep(Instant::now());
+        self.interfaces.logs.sweep(Instant::now());
         self.resolver.policy.iter().for_each(|policy| policy.sweep());
-        self.links.sync(&self.wanted);
+        self.interfaces.sync(&self.wanted);
     }
 
     fn read_upstreams(&mut self) {

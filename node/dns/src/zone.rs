@@ -88,10 +88,11 @@ impl Zone {
     /// The changes that turn an empty zone into this one. They share its records.
     pub(crate) fn snapshot(&self) -> Vec<Change> {
         let mut changes = Vec::new();
-        for (namespace, held) in &self.namespaces {
+        for (namespace, objects) in &self.namespaces {
             let named = |name: &str| ObjectName::new(&**namespace, name);
-            changes.extend(held.services.iter().map(|(name, records)| Kind::Service(named(name), Arc::clone(records))));
-            for (service, slices) in &held.slices {
+            changes
+                .extend(objects.services.iter().map(|(name, records)| Kind::Service(named(name), Arc::clone(records))));
+            for (service, slices) in &objects.slices {
                 let change =
                     |(name, slice): &(Box<str>, _)| Kind::Slice(named(name), service.to_string(), Arc::clone(slice));
                 changes.extend(slices.iter().map(change));
@@ -107,7 +108,8 @@ impl Zone {
     }
 
     fn remove_service(&mut self, namespace: &str, name: &str) {
-        let Some(records) = self.namespaces.get_mut(namespace).and_then(|held| held.services.remove(name)) else {
+        let Some(records) = self.namespaces.get_mut(namespace).and_then(|namespace| namespace.services.remove(name))
+        else {
             return;
         };
         for address in records.cluster_ips() {
@@ -130,11 +132,11 @@ impl Zone {
 
     fn remove_slice(&mut self, namespace: &str, name: &str) {
         let Some(service) = self.slice_service.remove(&ObjectName::new(namespace, name)) else { return };
-        let Some(held) = self.namespaces.get_mut(namespace) else { return };
-        let Some(slices) = held.slices.get_mut(service.name.as_str()) else { return };
-        let removed = slices.iter().position(|(held, _)| **held == *name).map(|at| slices.remove(at));
+        let Some(objects) = self.namespaces.get_mut(namespace) else { return };
+        let Some(slices) = objects.slices.get_mut(service.name.as_str()) else { return };
+        let removed = slices.iter().position(|(it, _)| **it == *name).map(|at| slices.remove(at));
         if slices.is_empty() {
-            held.slices.remove(service.name.as_str());
+            objects.slices.remove(service.name.as_str());
         }
         if let Some((_, slice)) = removed {
             self.remove_owner(&slice.addresses(), &service);
@@ -143,11 +145,11 @@ impl Zone {
     }
 
     fn retain_services(&mut self, listed: &BTreeSet<ObjectName>) {
-        let held = self
+        let current = self
             .namespaces
             .iter()
-            .flat_map(|(namespace, held)| held.services.keys().map(move |name| ObjectName::new(&**namespace, &**name)));
-        let gone: Vec<ObjectName> = held.filter(|name| !listed.contains(name)).collect();
+            .flat_map(|(namespace, it)| it.services.keys().map(move |name| ObjectName::new(&**namespace, &**name)));
+        let gone: Vec<ObjectName> = current.filter(|name| !listed.contains(name)).collect();
         gone.iter().for_each(|name| self.remove_service(&name.namespace, &name.name));
     }
 
@@ -161,7 +163,7 @@ impl Zone {
     }
 
     fn drop_if_empty(&mut self, namespace: &str) {
-        let is_empty = |held: &Namespace| held.services.is_empty() && held.slices.is_empty();
+        let is_empty = |it: &Namespace| it.services.is_empty() && it.slices.is_empty();
         if self.namespaces.get(namespace).is_some_and(is_empty) {
             self.namespaces.remove(namespace);
         }

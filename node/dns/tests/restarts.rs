@@ -15,7 +15,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{getsockopt, sockopt};
 use nix::unistd::Pid;
 use serde_json::json;
-use skep_dns::{Change, Options, PORT, PodLink, Process, Request, Stub, Verb};
+use skep_dns::{Change, Options, PORT, PodInterface, Process, Request, Stub, Verb};
 use skep_guard::{Netns, VethEnd, connect, wait_until};
 use tokio::runtime::Runtime;
 
@@ -174,13 +174,13 @@ impl Node {
             pin_dir: None,
             fqdn_ttl_min_s: 60,
         };
-        let links = vec![PodLink {
+        let interfaces = vec![PodInterface {
             name: "pod".to_owned(),
             namespace: "shop".to_owned(),
             pod: "client".to_owned(),
             search: Vec::new(),
         }];
-        self.runtime.block_on(Process::start(options, links)).unwrap()
+        self.runtime.block_on(Process::start(options, interfaces)).unwrap()
     }
 
     fn start_with_web(&self, address: &str) -> Process {

@@ -67,7 +67,7 @@ pub async fn run(
             let report = node.annotations().get(REPORT_ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
             let is_chosen = Some(node.annotations().contains_key(PROXY_ANNOTATION));
             let new = Role { is_chosen, report: report.unwrap_or_default() };
-            sender.send_if_modified(|held| std::mem::replace(held, new) != *held);
+            sender.send_if_modified(|it| std::mem::replace(it, new) != *it);
         }
     };
     let work = async {

@@ -49,13 +49,13 @@ impl Identity {
     pub async fn join(options: Options) -> Result<Self, Error> {
         let ca_pem = ca::find(&options).await?;
         let path = client_path(&options);
-        let held = KeyPair::load(&path)?;
-        let usable = match &held {
+        let key = KeyPair::load(&path)?;
+        let usable = match &key {
             Some(pair) if pair.lifetime()?.is_over(Timestamp::now()) => false,
             Some(pair) => options.token.is_none() || !is_refused(&options, &ca_pem, pair).await,
             None => false,
         };
-        let pair = match held {
+        let pair = match key {
             Some(pair) if usable => pair,
             _ => {
                 let pair = retried(&options, |server| bootstrap(&options, server, &ca_pem)).await?;

@@ -198,7 +198,7 @@ fn fits(pair: &KeyPair, purpose: Purpose, addresses: &[std::net::IpAddr]) -> boo
         return false;
     }
     let names = certificate.subject_alternative_name().ok().flatten().map(|names| &names.value.general_names);
-    let held: Vec<&[u8]> = names
+    let current: Vec<&[u8]> = names
         .into_iter()
         .flatten()
         .filter_map(|name| match name {
@@ -207,7 +207,7 @@ fn fits(pair: &KeyPair, purpose: Purpose, addresses: &[std::net::IpAddr]) -> boo
         })
         .collect();
     addresses.iter().all(|address| match address {
-        std::net::IpAddr::V4(address) => held.contains(&address.octets().as_slice()),
-        std::net::IpAddr::V6(address) => held.contains(&address.octets().as_slice()),
+        std::net::IpAddr::V4(address) => current.contains(&address.octets().as_slice()),
+        std::net::IpAddr::V6(address) => current.contains(&address.octets().as_slice()),
     })
 }

@@ -113,13 +113,13 @@ impl Entry {
     fn adopt(pod: &Pod, wanted: &ContainerResources, wake: &Arc<Notify>) -> Self {
         let mut resources = wanted.clone();
         let status = pod.status.clone().unwrap_or_default();
-        if let (Some(own), Some(held)) = (resources.get_mut(POD_LEVEL), status.resources) {
-            (own.limits, own.requests) = (held.limits, status.allocated_resources);
+        if let (Some(own), Some(current)) = (resources.get_mut(POD_LEVEL), status.resources) {
+            (own.limits, own.requests) = (current.limits, status.allocated_resources);
         }
         let statuses = status.init_container_statuses.into_iter().chain(status.container_statuses).flatten();
         for status in statuses {
-            if let (Some(own), Some(held)) = (resources.get_mut(&status.name), status.resources) {
-                own.limits = held.limits;
+            if let (Some(own), Some(current)) = (resources.get_mut(&status.name), status.resources) {
+                own.limits = current.limits;
                 own.requests = status.allocated_resources;
             }
         }
@@ -239,11 +239,11 @@ impl Allocations {
     /// priority and QoS class, then those that have waited longest.
     fn resize(&self, pods: &mut BTreeMap<String, Entry>) {
         let mut waiting: Vec<String> =
-            pods.iter().filter(|(_, held)| held.wanted.is_some()).map(|(uid, _)| uid.clone()).collect();
+            pods.iter().filter(|(_, it)| it.wanted.is_some()).map(|(uid, _)| uid.clone()).collect();
         waiting.sort_by_key(|uid| {
-            pods.get(uid).and_then(|entry| Some((entry, entry.wanted.as_ref()?))).map(|(held, wanted)| {
-                let grows = wanted.requests.cpu > held.requests.cpu || wanted.requests.memory > held.requests.memory;
-                (grows, Reverse(held.priority), Reverse(held.guaranteed), wanted.since)
+            pods.get(uid).and_then(|entry| Some((entry, entry.wanted.as_ref()?))).map(|(it, wanted)| {
+                let grows = wanted.requests.cpu > it.requests.cpu || wanted.requests.memory > it.requests.memory;
+                (grows, Reverse(it.priority), Reverse(it.guaranteed), wanted.since)
             })
         });
         // A pod that shrinks can make room for one before it.
@@ -272,14 +272,14 @@ impl Allocations {
         &self,
         pods: &BTreeMap<String, Entry>,
         uid: &str,
-        held: Requests,
+        allocated: Requests,
         wanted: Requests,
     ) -> Option<Shortage> {
         let others = || pods.iter().filter(|(other, entry)| *other != uid && entry.has_room());
         let lacks = |resource: &'static str, of: fn(&Requests) -> i64| {
             let used = others().map(|(_, other)| of(&other.requests)).fold(0, i64::saturating_add);
             let (requested, capacity) = (of(&wanted), of(&self.allocatable));
-            (requested > of(&held) && requested.saturating_add(used) > capacity).then_some(Shortage {
+            (requested > of(&allocated) && requested.saturating_add(used) > capacity).then_some(Shortage {
                 resource,
                 requested,
                 used,
@@ -317,10 +317,10 @@ mod tests {
         /// The pod's allocated amount, marked if a resize is pending.
         fn update(&self, name: &str, cpu: &str, more: &Value) -> String {
             let pod = pod(name, cpu, more);
-            let held = self.0.update(&pod, &resources_of(pod.spec.as_ref().unwrap()), &Arc::default());
+            let allocated = self.0.update(&pod, &resources_of(pod.spec.as_ref().unwrap()), &Arc::default());
             self.0.admit(name, true).unwrap();
-            let cpu = held.resources["c"].requests.as_ref().unwrap()["cpu"].0.clone();
-            if held.deferred.is_some() { format!("{cpu} waits") } else { cpu }
+            let cpu = allocated.resources["c"].requests.as_ref().unwrap()["cpu"].0.clone();
+            if allocated.deferred.is_some() { format!("{cpu} waits") } else { cpu }
         }
     }
 
@@ -387,9 +387,9 @@ mod tests {
         assert_eq!(node.update("b", "300m", &none), "300m");
         assert_eq!(node.update("b", "500m", &none), "300m waits");
         let pod = pod("b", "500m", &none);
-        let held = node.0.update(&pod, &resources_of(pod.spec.as_ref().unwrap()), &Arc::default());
+        let allocated = node.0.update(&pod, &resources_of(pod.spec.as_ref().unwrap()), &Arc::default());
         let text = "Node didn't have enough resource: cpu, requested: 500, used: 600, capacity: 1000";
-        assert_eq!(held.deferred, Some(Deferred { generation: 2, reason: "Deferred", message: text.to_owned() }));
+        assert_eq!(allocated.deferred, Some(Deferred { generation: 2, reason: "Deferred", message: text.to_owned() }));
         assert_eq!(node.update("a", "500m", &none), "500m");
         assert_eq!(node.update("b", "500m", &none), "500m", "the other pod has shrunk");
         assert_eq!(node.update("b", "600m", &none), "500m waits");
@@ -413,9 +413,9 @@ mod tests {
     #[test]
     fn allocations_are_restored_from_pod_status() {
         let node = node("1");
-        let held = json!({"name": "c", "allocatedResources": {"cpu": "200m"}, "resources": {"requests": {"cpu": "200m"}},
+        let status = json!({"name": "c", "allocatedResources": {"cpu": "200m"}, "resources": {"requests": {"cpu": "200m"}},
             "image": "", "imageID": "", "ready": true, "restartCount": 0});
         node.update("big", "700m", &Value::Null);
-        assert_eq!(node.update("a", "400m", &json!({"status": {"containerStatuses": [held]}})), "200m waits");
+        assert_eq!(node.update("a", "400m", &json!({"status": {"containerStatuses": [status]}})), "200m waits");
     }
 }

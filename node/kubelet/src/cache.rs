@@ -58,7 +58,7 @@ impl Cache {
     }
 
     fn open_mounted(root_dir: &Path, client: kube::Client, stop: CancellationToken) -> io::Result<Self> {
-        let confirmed_at = CacheSummary::read(root_dir).map_or_else(|_| Timestamp::now(), |held| held.confirmed_at);
+        let confirmed_at = CacheSummary::read(root_dir).map_or_else(|_| Timestamp::now(), |it| it.confirmed_at);
         let (store, watches) = Store::open(root_dir.join(CACHE_DIR).join(FILES_DIR), confirmed_at, stop)?;
         let cache = Self { client, store: Arc::new(Mutex::new(store)), online: watch::Sender::new(true) };
         cache.spawn(watches);
@@ -146,7 +146,7 @@ impl Cache {
         if is_online {
             self.store.lock().contacted_at = Timestamp::now();
         }
-        self.online.send_if_modified(|held| std::mem::replace(held, is_online) || is_online);
+        self.online.send_if_modified(|it| std::mem::replace(it, is_online) || is_online);
     }
 
     pub(crate) fn is_online(&self) -> bool {

@@ -44,7 +44,7 @@ impl Devices {
     /// Adds the health of a pod's devices to its status.
     pub(crate) fn add_health(&self, pod: &Pod, uid: &str, status: &mut PodStatus) {
         for status in status.container_statuses.iter_mut().flatten() {
-            let Some(container) = containers(pod).find(|held| held.name == status.name) else { continue };
+            let Some(container) = containers(pod).find(|container| container.name == status.name) else { continue };
             let all = [self.plugins.statuses(uid, &status.name), self.claims.statuses(uid, container)].concat();
             status.allocated_resources_status = Some(all).filter(|all| !all.is_empty());
         }

@@ -63,12 +63,12 @@ impl Sources {
     pub(crate) fn of(container: &Container) -> (Vec<String>, Vec<String>) {
         let (mut config_maps, mut secrets) = (Vec::new(), Vec::new());
         for from in container.env_from.iter().flatten() {
-            config_maps.extend(from.config_map_ref.iter().map(|held| held.name.clone()));
-            secrets.extend(from.secret_ref.iter().map(|held| held.name.clone()));
+            config_maps.extend(from.config_map_ref.iter().map(|it| it.name.clone()));
+            secrets.extend(from.secret_ref.iter().map(|it| it.name.clone()));
         }
         for source in container.env.iter().flatten().filter_map(|var| var.value_from.as_ref()) {
-            config_maps.extend(source.config_map_key_ref.iter().map(|held| held.name.clone()));
-            secrets.extend(source.secret_key_ref.iter().map(|held| held.name.clone()));
+            config_maps.extend(source.config_map_key_ref.iter().map(|it| it.name.clone()));
+            secrets.extend(source.secret_key_ref.iter().map(|it| it.name.clone()));
         }
         (config_maps, secrets)
     }

@@ -38,8 +38,9 @@ pub(crate) fn refusal(pressures: &Pressures, pod: &Pod) -> Option<&'static str> 
     if pressures.has(Resource::Pids) {
         return Some("PIDPressure");
     }
-    let tolerates = spec.tolerations.iter().flatten().any(|held| {
-        held.key.as_deref().is_none_or(|key| key == MEMORY_TAINT) && held.effect.as_deref() != Some("NoExecute")
+    let tolerates = spec.tolerations.iter().flatten().any(|toleration| {
+        toleration.key.as_deref().is_none_or(|key| key == MEMORY_TAINT)
+            && toleration.effect.as_deref() != Some("NoExecute")
     });
     let comes = qos_class(spec) != "BestEffort" || tolerates;
     (pressures.has(Resource::Memory) && !comes).then_some("MemoryPressure")

@@ -30,7 +30,7 @@ impl HostPorts {
         if wanted.is_empty() || pods.contains_key(&uid) {
             return true;
         }
-        let is_taken = |port: &HostPort| pods.values().flatten().any(|held| held.conflicts(port));
+        let is_taken = |port: &HostPort| pods.values().flatten().any(|it| it.conflicts(port));
         if !runs && wanted.iter().any(is_taken) {
             return false;
         }

@@ -71,14 +71,14 @@ pub(crate) async fn ensure(
         events.warning(pod, at, "Failed", "Error: InvalidImageName");
         return Err(missing("InvalidImageName", message));
     };
-    let held = status(context, &reference).await.map_err(|error| {
+    let current = status(context, &reference).await.map_err(|error| {
         events.warning(pod, at, "Failed", format!("Failed to inspect image \"{named}\": {error}"));
         missing("ImageInspectError", format!("Failed to inspect image \"{named}\": {error}"))
     })?;
     let credentials = credentials_for(context, pod, &reference).await;
     let logins: Vec<_> = credentials.iter().map(Credential::login).collect();
     let is_allowed = |image: &v1::Image| context.pulls.allows(&repository(&reference), image, &logins);
-    match (policy(container, &reference), held) {
+    match (policy(container, &reference), current) {
         (Policy::Never | Policy::IfNotPresent, Some(image)) if is_allowed(&image) => {
             let text = format!("Container image \"{named}\" already present on machine and can be accessed by the pod");
             events.normal(pod, at, "Pulled", text);

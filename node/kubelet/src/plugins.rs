@@ -73,9 +73,9 @@ async fn publish(context: &SharedContext, scanned: &Notify) {
 
 async fn scan(context: &SharedContext, known: &mut BTreeMap<PathBuf, Known>) {
     let sockets = sockets(&context.options.root_dir.join("plugins_registry"));
-    for (socket, held) in std::mem::take(known) {
-        let is_there = sockets.get(&socket) == Some(&held.identity);
-        match &held.outcome {
+    for (socket, entry) in std::mem::take(known) {
+        let is_there = sockets.get(&socket) == Some(&entry.identity);
+        match &entry.outcome {
             Ok(Plugin::Csi(driver)) if !is_there => {
                 tracing::info!(driver, "CSI driver deregistered");
                 context.drivers.set(driver, None);
@@ -85,16 +85,16 @@ async fn scan(context: &SharedContext, known: &mut BTreeMap<PathBuf, Known>) {
                 tracing::info!(driver, "DRA driver deregistered");
                 context.devices.claims.deregister(&socket);
             }
-            _ if is_there => drop(known.insert(socket, held)),
+            _ if is_there => drop(known.insert(socket, entry)),
             _ => {}
         }
     }
     for (socket, identity) in sockets {
-        if known.get(&socket).is_some_and(|held| held.outcome.is_ok()) {
+        if known.get(&socket).is_some_and(|it| it.outcome.is_ok()) {
             continue;
         }
         let outcome = register(context, &socket).await;
-        match (&outcome, known.get(&socket).map(|held| &held.outcome)) {
+        match (&outcome, known.get(&socket).map(|it| &it.outcome)) {
             (Ok(plugin), _) => tracing::info!(?plugin, "plugin registered"),
             (Err(error), Some(Err(before))) if error == before => {}
             (Err(error), _) => tracing::warn!(socket = %socket.display(), error, "failed to register plugin"),

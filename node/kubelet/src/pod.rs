@@ -75,21 +75,21 @@ pub(crate) fn containers(pod: &Pod) -> impl Iterator<Item = &k8s_openapi::api::c
 /// fields.
 pub(crate) fn ephemeral(spec: &k8s_openapi::api::core::v1::PodSpec) -> Vec<k8s_openapi::api::core::v1::Container> {
     let all = spec.ephemeral_containers.iter().flatten();
-    let as_container = |held| skep_codec::from_value(serde_json::to_value(held).ok()?).ok();
+    let as_container = |it| skep_codec::from_value(serde_json::to_value(it).ok()?).ok();
     all.filter_map(as_container).collect()
 }
 
 /// A container of any kind, by name.
 pub(crate) fn container(pod: &Pod, name: &str) -> Option<k8s_openapi::api::core::v1::Container> {
-    let named = |held: &&k8s_openapi::api::core::v1::Container| held.name == name;
-    let added = || ephemeral(pod.spec.as_ref()?).into_iter().find(|held| held.name == name);
+    let named = |it: &&k8s_openapi::api::core::v1::Container| it.name == name;
+    let added = || ephemeral(pod.spec.as_ref()?).into_iter().find(|it| it.name == name);
     containers(pod).find(named).cloned().or_else(added)
 }
 
 /// The container whose process namespace an ephemeral container shares.
 pub(crate) fn target_of<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
     let all = pod.spec.as_ref()?.ephemeral_containers.as_ref()?;
-    all.iter().find(|held| held.name == name)?.target_container_name.as_deref().filter(|target| !target.is_empty())
+    all.iter().find(|it| it.name == name)?.target_container_name.as_deref().filter(|target| !target.is_empty())
 }
 
 /// Whether the pod uses the node's network namespace.

@@ -77,23 +77,23 @@ impl Probes {
             if has_hook && starting.contains(&container.name) {
                 continue;
             }
-            let Some(held) = runtime.latest(&container.name).filter(|held| held.running()) else { continue };
+            let Some(instance) = runtime.latest(&container.name).filter(|it| it.running()) else { continue };
             let kinds: Vec<_> = KINDS
                 .into_iter()
                 .filter_map(|kind| Some((kind, kind.probe(container)?.termination_grace_period_seconds)))
                 .collect();
-            self.adopt(pod, held, &kinds);
-            self.running.insert(held.id.clone(), kinds.clone());
-            let started = self.is_started(&held.id);
+            self.adopt(pod, instance, &kinds);
+            self.running.insert(instance.id.clone(), kinds.clone());
+            let started = self.is_started(&instance.id);
             for (kind, _) in kinds {
                 let due = match kind {
                     Kind::Startup => !started && !stop,
                     Kind::Liveness => started && !stop,
                     Kind::Readiness => started,
                 };
-                let key = (held.id.clone(), kind);
+                let key = (instance.id.clone(), kind);
                 if due && !self.tasks.contains_key(&key) {
-                    self.spawn(pod, container, held, runtime, kind);
+                    self.spawn(pod, container, instance, runtime, kind);
                 } else if !due && let Some(task) = self.tasks.remove(&key) {
                     task.abort();
                 }
@@ -111,13 +111,13 @@ impl Probes {
     }
 
     /// Keeps the API's result for a container that predates this process, until its probes report.
-    fn adopt(&self, pod: &Pod, held: &Container, kinds: &[(Kind, Option<i64>)]) {
-        if kinds.iter().any(|(kind, _)| self.tasks.contains_key(&(held.id.clone(), *kind))) {
+    fn adopt(&self, pod: &Pod, instance: &Container, kinds: &[(Kind, Option<i64>)]) {
+        if kinds.iter().any(|(kind, _)| self.tasks.contains_key(&(instance.id.clone(), *kind))) {
             return;
         }
         let status = pod.status.as_ref();
         let lists = status.map(|status| [&status.container_statuses, &status.init_container_statuses]);
-        let id = container_id(&held.id);
+        let id = container_id(&instance.id);
         let known = lists
             .into_iter()
             .flatten()
@@ -126,13 +126,13 @@ impl Probes {
         let Some(known) = known else { return };
         let mut verdicts = self.verdicts.lock();
         for (kind, _) in kinds {
-            let held_before = match kind {
+            let passed_before = match kind {
                 Kind::Startup => known.started == Some(true),
                 Kind::Readiness => known.ready,
                 Kind::Liveness => false,
             };
-            if held_before {
-                verdicts.entry((held.id.clone(), *kind)).or_insert(true);
+            if passed_before {
+                verdicts.entry((instance.id.clone(), *kind)).or_insert(true);
             }
         }
     }
@@ -141,19 +141,19 @@ impl Probes {
         &mut self,
         pod: &Arc<Pod>,
         container: &k8s_openapi::api::core::v1::Container,
-        held: &Container,
+        instance: &Container,
         runtime: &Runtime,
         kind: Kind,
     ) {
         let Some(probe) = kind.probe(container).cloned() else { return };
-        let State::Running { started } = held.state else { return };
+        let State::Running { started } = instance.state else { return };
         let sandbox_ip = runtime.ready_sandbox().and_then(|sandbox| sandbox.ips.first().copied());
         let ip = if host_network(pod) { Some(self.context.options.node_ip) } else { sandbox_ip };
         let prober = Prober {
             context: self.context.clone(),
             pod: pod.clone(),
             container: container.clone(),
-            container_id: held.id.clone(),
+            container_id: instance.id.clone(),
             started,
             ip,
             kind,
@@ -162,7 +162,7 @@ impl Probes {
             wake: self.wake.clone(),
         };
         let task = tokio::spawn(prober.run());
-        self.tasks.insert((held.id.clone(), kind), task.abort_handle());
+        self.tasks.insert((instance.id.clone(), kind), task.abort_handle());
     }
 
     fn verdict(&self, id: &str, kind: Kind) -> Option<bool> {
@@ -170,7 +170,7 @@ impl Probes {
     }
 
     fn probed(&self, id: &str, kind: Kind) -> bool {
-        self.running.get(id).is_some_and(|kinds| kinds.iter().any(|(held, _)| *held == kind))
+        self.running.get(id).is_some_and(|kinds| kinds.iter().any(|(it, _)| *it == kind))
     }
 
     fn is_started(&self, id: &str) -> bool {

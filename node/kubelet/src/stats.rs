@@ -99,17 +99,17 @@ async fn measure(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Result<Vec<Mea
 pub(crate) async fn summary(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Result<Value, skep_cri::Error> {
     let now = Time(Timestamp::now());
     let measured = measure(context, pods).await?;
-    let files = measured.iter().map(|held| {
-        let mounted = volume::bytes_of_mounted_files(context, &held.key.uid);
-        join3(volume::usage(context, &held.pod), volume::usage_of_logs(context, &held.key), mounted)
+    let files = measured.iter().map(|it| {
+        let mounted = volume::bytes_of_mounted_files(context, &it.key.uid);
+        join3(volume::usage(context, &it.pod), volume::usage_of_logs(context, &it.key), mounted)
     });
     let files = join_all(files).await;
     let (machine, disk) = (machine_usage(), volume::of_file_system(&context.options.root_dir).await);
-    let pods = measured.iter().zip(files).map(|(held, (volumes, logs, mounted))| {
-        let containers = held.containers().into_iter().map(|(name, stats)| {
+    let pods = measured.iter().zip(files).map(|(entry, (volumes, logs, mounted))| {
+        let containers = entry.containers().into_iter().map(|(name, stats)| {
             json!({
                 "name": name,
-                "startTime": held.started(name).map(Time),
+                "startTime": entry.started(name).map(Time),
                 "cpu": cpu(stats.cpu.as_ref()),
                 "memory": memory(stats.memory.as_ref()),
                 "rootfs": stats.writable_layer.as_ref().map(|layer| json!({
@@ -120,15 +120,15 @@ pub(crate) async fn summary(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Res
             })
         });
         json!({
-            "podRef": {"name": held.key.name, "namespace": held.key.namespace, "uid": held.key.uid},
-            "startTime": held.pod.status.as_ref().and_then(|status| status.start_time.clone()),
+            "podRef": {"name": entry.key.name, "namespace": entry.key.namespace, "uid": entry.key.uid},
+            "startTime": entry.pod.status.as_ref().and_then(|status| status.start_time.clone()),
             "containers": containers.collect::<Vec<_>>(),
-            "cpu": cpu(held.stats.cpu.as_ref()),
-            "memory": memory(held.stats.memory.as_ref()),
-            "network": network(held.stats.network.as_ref(), &now),
-            "process_stats": held.stats.process.as_ref().map(|held| json!({"process_count": number(held.process_count)})),
-            "volume": volumes.iter().map(|volume| volume_stats(volume, &held.key.namespace)).collect::<Vec<_>>(),
-            "ephemeral-storage": disk.map(|disk| file_system(&held.ephemeral_storage(disk, &volumes, logs, mounted), &now)),
+            "cpu": cpu(entry.stats.cpu.as_ref()),
+            "memory": memory(entry.stats.memory.as_ref()),
+            "network": network(entry.stats.network.as_ref(), &now),
+            "process_stats": entry.stats.process.as_ref().map(|it| json!({"process_count": number(it.process_count)})),
+            "volume": volumes.iter().map(|volume| volume_stats(volume, &entry.key.namespace)).collect::<Vec<_>>(),
+            "ephemeral-storage": disk.map(|disk| file_system(&entry.ephemeral_storage(disk, &volumes, logs, mounted), &now)),
         })
     });
     let mut summary = json!({
@@ -186,15 +186,15 @@ impl Row<'_> {
 pub(crate) async fn resource_metrics(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Result<String, skep_cri::Error> {
     let measured = measure(context, pods).await?;
     let (mut containers, mut pods) = (Vec::new(), Vec::new());
-    for held in &measured {
-        let pod = [("namespace", held.key.namespace.as_str()), ("pod", held.key.name.as_str())];
-        containers.extend(held.containers().into_iter().map(|(name, stats)| Row {
+    for entry in &measured {
+        let pod = [("namespace", entry.key.namespace.as_str()), ("pod", entry.key.name.as_str())];
+        containers.extend(entry.containers().into_iter().map(|(name, stats)| Row {
             labels: labels([("container", name)].into_iter().chain(pod)),
             cpu: stats.cpu.as_ref(),
             memory: stats.memory.as_ref(),
-            started: held.started(name),
+            started: entry.started(name),
         }));
-        let (cpu, memory) = (held.stats.cpu.as_ref(), held.stats.memory.as_ref());
+        let (cpu, memory) = (entry.stats.cpu.as_ref(), entry.stats.memory.as_ref());
         pods.push(Row { labels: labels(pod), cpu, memory, started: None });
     }
     let (machine, now) = (machine_usage(), Timestamp::now().as_millisecond());
@@ -244,7 +244,7 @@ async fn volume_metrics(context: &SharedContext, pods: Vec<Arc<Pod>>) -> String 
 }
 
 fn number(value: Option<v1::UInt64Value>) -> Option<u64> {
-    value.map(|held| held.value)
+    value.map(|it| it.value)
 }
 
 fn time(at_ns: i64) -> Option<Time> {
@@ -276,14 +276,14 @@ fn memory(usage: Option<&v1::MemoryUsage>) -> Value {
 /// Some containerd versions omit the timestamp.
 fn network(usage: Option<&v1::NetworkUsage>, now: &Time) -> Value {
     let Some(usage) = usage else { return Value::Null };
-    let Some(link) = &usage.default_interface else { return Value::Null };
+    let Some(interface) = &usage.default_interface else { return Value::Null };
     json!({
         "time": if usage.timestamp == 0 { Some(now.clone()) } else { time(usage.timestamp) },
-        "name": link.name,
-        "rxBytes": number(link.rx_bytes),
-        "rxErrors": number(link.rx_errors),
-        "txBytes": number(link.tx_bytes),
-        "txErrors": number(link.tx_errors),
+        "name": interface.name,
+        "rxBytes": number(interface.rx_bytes),
+        "rxErrors": number(interface.rx_errors),
+        "txBytes": number(interface.tx_bytes),
+        "txErrors": number(interface.tx_errors),
     })
 }
 

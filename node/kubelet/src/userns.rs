@@ -33,7 +33,7 @@ impl IdRanges {
         let taken: Vec<u32> = self.firsts.all().values().flatten().copied().collect();
         let free = (FIRST..2 * FIRST).step_by(LENGTH as usize).find(|first| !taken.contains(first));
         let first = free.ok_or("all ranges of user ids are in use")?;
-        self.firsts.change(uid, |held| held.push(first))
+        self.firsts.change(uid, |it| it.push(first))
     }
 
     pub(crate) fn release(&self, uid: &str) -> Result<(), String> {

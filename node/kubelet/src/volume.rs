@@ -89,7 +89,7 @@ fn file(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
 
 /// Why the volumes are mounted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Occasion {
+pub(crate) enum Trigger {
     /// The pod's sandbox is about to be created.
     Start,
     /// The pod runs. Most volumes that are mounted stay as they are.
@@ -100,21 +100,16 @@ pub(crate) enum Occasion {
 
 /// Mounts or updates the volumes that a pod's containers use. Charts often list others, whose
 /// sources need not exist.
-pub(crate) async fn mount_all(
-    context: &SharedContext,
-    pod: &Pod,
-    key: &PodKey,
-    occasion: Occasion,
-) -> Result<(), Error> {
+pub(crate) async fn mount_all(context: &SharedContext, pod: &Pod, key: &PodKey, trigger: Trigger) -> Result<(), Error> {
     make_dir(&context.options.pod_dir(&key.uid), 0o755)?;
     // An ephemeral container may start during an update.
     let _alone = context.mounting.lock(&key.uid).await;
     let used = used_volumes(pod);
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let volumes = volumes.filter(|volume| used.contains(volume.name.as_str()));
-    let volumes = volumes.filter(|volume| occasion != Occasion::Restart || sources_of(volume) != Default::default());
+    let volumes = volumes.filter(|volume| trigger != Trigger::Restart || sources_of(volume) != Default::default());
     let space = generated::Space::default();
-    let mounts = volumes.map(|volume| mount_volume(context, pod, key, volume, occasion, &space));
+    let mounts = volumes.map(|volume| mount_volume(context, pod, key, volume, trigger, &space));
     // Wait for all mounts, so that none is still running at the next attempt.
     let errors = join_all(mounts).await.into_iter().filter_map(Result::err);
     // A failed pull comes first, because it decides when to retry.
@@ -141,13 +136,13 @@ async fn mount_volume(
     pod: &Pod,
     key: &PodKey,
     volume: &Volume,
-    occasion: Occasion,
+    trigger: Trigger,
     space: &generated::Space,
 ) -> Result<(), Error> {
     let pod_dir = context.options.pod_dir(&key.uid);
     // An ephemeral container's volume is first mounted in an update. A failure leaves a record too.
     let unfinished = pod_dir.join(format!("{}.mounting", volume.name));
-    let is_update = occasion != Occasion::Start;
+    let is_update = trigger != Trigger::Start;
     let mounted = plugin::find(&pod_dir, &volume.name).filter(|_| is_update && !unfinished.exists());
     if mounted.as_ref().is_some_and(|(plugin, _)| !plugin.is_updated()) {
         return Ok(());
@@ -164,7 +159,7 @@ async fn mount_volume(
     }
     let record = records(&pod_dir, *plugin).join(&volume.name);
     let request =
-        MountRequest { context, pod, key, source: &source, record, is_mounted: mounted.is_some(), occasion, space };
+        MountRequest { context, pod, key, source: &source, record, is_mounted: mounted.is_some(), trigger, space };
     let is_first = is_update && mounted.is_none();
     if is_first {
         fs::write(&unfinished, "").map_err(file("cannot write", &unfinished))?;

@@ -129,12 +129,12 @@ fn check_room(volume: &Path, size_bytes: u64) -> Result<(), Status> {
     let disk_bytes = system.blocks().saturating_mul(system.fragment_size());
     // Measuring a directory is slow, so it is done only if it decides.
     let is_open = free_bytes < size_bytes && size_bytes <= disk_bytes;
-    let held_bytes = match fs::metadata(volume) {
-        Ok(held) if held.is_file() => held.len(),
+    let present_bytes = match fs::metadata(volume) {
+        Ok(metadata) if metadata.is_file() => metadata.len(),
         Ok(_) if is_open => skep_cri::tree_usage(volume).map_err(|error| failed(volume, error))?.bytes,
         _ => 0,
     };
-    if free_bytes.saturating_add(held_bytes) < size_bytes {
+    if free_bytes.saturating_add(present_bytes) < size_bytes {
         return Err(Status::resource_exhausted(format!("{free_bytes} bytes are free, {size_bytes} are requested")));
     }
     Ok(())

@@ -81,7 +81,7 @@ pub(crate) struct Announcer {
     /// `None` if the kernel's state is unknown.
     gateways: Option<Gateways>,
     /// Announced addresses, each with its start time. `None` if the kernel's state is unknown.
-    on_links: Option<BTreeMap<IpAddr, Instant>>,
+    on_interfaces: Option<BTreeMap<IpAddr, Instant>>,
     renew_at: Option<Instant>,
     memberships: Memberships,
 }
@@ -120,7 +120,7 @@ impl Announcer {
             wanted,
             routed,
             gateways: None,
-            on_links: None,
+            on_interfaces: None,
             renew_at: None,
             memberships: Memberships::default(),
         }
@@ -184,8 +184,8 @@ impl Announcer {
             tracing::warn!(addresses = ?in_use, "ignoring egress addresses that nodes, pods or Services already use");
             self.in_use = in_use;
         }
-        let on_links = balanced.iter().filter(is_on_link).filter(|address| !is_of_node(address));
-        let wanted: BTreeSet<IpAddr> = on_links.chain(&egress).copied().collect();
+        let on_interfaces = balanced.iter().filter(is_on_link).filter(|address| !is_of_node(address));
+        let wanted: BTreeSet<IpAddr> = on_interfaces.chain(&egress).copied().collect();
         self.wanted.send_replace(wanted.clone());
         if self.election.is_empty() && (!wanted.is_empty() || self.egress.iter().next().is_some()) {
             let (candidate, releases, stop) = (self.candidate.clone(), self.releases, stop.clone());
@@ -198,26 +198,26 @@ impl Announcer {
         let holders = self.holders.borrow().clone();
         let Some(holders) = holders.or_else(|| self.election.is_empty().then(BTreeMap::new)) else { return Ok(()) };
         let is_own = |address: &&IpAddr| holders.get(address).is_some_and(|holder| holder.node == self.candidate.node);
-        let held: BTreeSet<IpAddr> = wanted.iter().filter(is_own).copied().collect();
-        let on_links = held.iter().filter(is_on_link).copied().collect();
+        let owned: BTreeSet<IpAddr> = wanted.iter().filter(is_own).copied().collect();
+        let on_interfaces = owned.iter().filter(is_on_link).copied().collect();
         // The kernel must know an egress address before packets come to it.
-        let gateways = self.plan_gateways(&holders, &held);
+        let gateways = self.plan_gateways(&holders, &owned);
         self.pods.follow(self.egress.iter().flat_map(|one| &one.spec().namespaces).collect());
         let written = self.write_gateways(gateways);
-        balanced.extend(held.intersection(&egress));
+        balanced.extend(owned.intersection(&egress));
         let routed = Some((labels, balanced));
         self.routed.send_if_modified(|former| std::mem::replace(former, routed) != *former);
-        self.write_links(&on_links).and(written)
+        self.write_interfaces(&on_interfaces).and(written)
     }
 
     /// Of several objects for one namespace, the first one by name counts.
-    fn plan_gateways(&self, holders: &BTreeMap<IpAddr, Holder>, held: &BTreeSet<IpAddr>) -> Gateways {
+    fn plan_gateways(&self, holders: &BTreeMap<IpAddr, Holder>, owned: &BTreeSet<IpAddr>) -> Gateways {
         let mut gateways = Gateways::new();
         for spec in self.egress.iter().map(|one| one.spec()) {
             for address in &spec.addresses {
                 let other = holders.get(address).filter(|holder| holder.node != self.candidate.node);
                 let via = other.and_then(|holder| holder.via).map_or(Gateway::Missing, Gateway::Via);
-                let gateway = if held.contains(address) { Gateway::Here(*address) } else { via };
+                let gateway = if owned.contains(address) { Gateway::Here(*address) } else { via };
                 for namespace in &spec.namespaces {
                     gateways.entry((namespace.clone(), address.is_ipv4())).or_insert(gateway);
                 }
@@ -235,21 +235,21 @@ impl Announcer {
         Ok(())
     }
 
-    fn write_links(&mut self, addresses: &BTreeSet<IpAddr>) -> Result<(), skep_bpf::Error> {
+    fn write_interfaces(&mut self, addresses: &BTreeSet<IpAddr>) -> Result<(), skep_bpf::Error> {
         let now = Instant::now();
-        let is_same = self.on_links.as_ref().is_some_and(|held| held.keys().eq(addresses));
+        let is_same = self.on_interfaces.as_ref().is_some_and(|interface| interface.keys().eq(addresses));
         if is_same && (addresses.is_empty() || self.renew_at.is_some_and(|at| at > now)) {
             return Ok(());
         }
-        let held = self.on_links.get_or_insert_default();
-        held.retain(|address, _| addresses.contains(address));
+        let current = self.on_interfaces.get_or_insert_default();
+        current.retain(|address, _| addresses.contains(address));
         for address in addresses {
-            held.entry(*address).or_insert_with(|| {
+            current.entry(*address).or_insert_with(|| {
                 tracing::info!(%address, "announcing address at layer 2");
                 now
             });
         }
-        let fresh = held.iter().filter(|(_, since)| now - **since < FRESH);
+        let fresh = current.iter().filter(|(_, since)| now - **since < FRESH);
         let fresh: BTreeSet<IpAddr> = fresh.map(|(address, _)| *address).collect();
         self.renew_at = Some(now.plus(RENEW));
         self.datapath.announce(addresses, &fresh, VALID, &mut self.memberships)

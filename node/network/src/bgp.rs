@@ -76,7 +76,7 @@ impl skep_observe::Bgp for Peers {
     fn sessions(&self) -> Vec<v1::BgpSession> {
         let row = |Shown { peer, bgp, bfd }: &Shown| {
             let status = bgp.as_ref().map(|status| status.borrow().clone());
-            let (held, bfd) = (status.as_ref().ok(), bfd.as_ref().map(|status| status.borrow().clone()));
+            let (current, bfd) = (status.as_ref().ok(), bfd.as_ref().map(|status| status.borrow().clone()));
             let text = |prefix: &IpNet| {
                 if prefix.prefix_len() == prefix.max_prefix_len() {
                     prefix.addr().to_string()
@@ -88,9 +88,9 @@ impl skep_observe::Bgp for Peers {
                 peer: peer.name_any(),
                 address: peer.spec().address.clone(),
                 asn: peer.spec().peer_asn,
-                state: held.map_or_else(|| "Idle".to_owned(), |status| format!("{:?}", status.state)),
-                for_s: held.map_or(0, |status| status.since.elapsed().as_secs()),
-                announced: held.iter().flat_map(|status| &status.announced).map(text).collect(),
+                state: current.map_or_else(|| "Idle".to_owned(), |status| format!("{:?}", status.state)),
+                for_s: current.map_or(0, |status| status.since.elapsed().as_secs()),
+                announced: current.iter().flat_map(|status| &status.announced).map(text).collect(),
                 error: status.map_or_else(Clone::clone, |status| status.error),
                 bfd_state: bfd.as_ref().map(|status| format!("{:?}", status.state)).unwrap_or_default(),
                 bfd_error: bfd.map(|status| status.error).unwrap_or_default(),
@@ -216,13 +216,13 @@ fn settings(spec: &Spec, options: &Options) -> Result<Settings> {
 impl Sessions {
     /// Ends the sessions whose settings differ from the plan, and starts those that are missing.
     async fn apply(&mut self, planned: Planned) -> Vec<Shown> {
-        let is_planned = |name: &String, held: &Settings| {
+        let is_planned = |name: &String, it: &Settings| {
             planned
                 .iter()
-                .any(|(peer, plan)| peer.name_any() == *name && plan.as_ref().is_ok_and(|new| new.settings == *held))
+                .any(|(peer, plan)| peer.name_any() == *name && plan.as_ref().is_ok_and(|new| new.settings == *it))
         };
-        let ended: Vec<_> = self.bgp.extract_if(.., |name, held| !is_planned(name, &held.settings)).collect();
-        join_all(ended.into_iter().map(|(_, held)| held.session.cease())).await;
+        let ended: Vec<_> = self.bgp.extract_if(.., |name, it| !is_planned(name, &it.settings)).collect();
+        join_all(ended.into_iter().map(|(_, it)| it.session.cease())).await;
         self.apply_bfd(&planned).await;
         let show = |(peer, plan): (Arc<BgpPeer>, Result<Plan>)| {
             let with_bfd = plan.as_ref().ok().filter(|plan| plan.bfd.is_some());
@@ -238,7 +238,7 @@ impl Sessions {
             let (prefixes, announced) = watch::channel(prefixes.clone());
             Speaker { session: Session::start(settings.clone(), announced), settings, prefixes }
         });
-        speaker.prefixes.send_if_modified(|held| std::mem::replace(held, prefixes) != *held);
+        speaker.prefixes.send_if_modified(|it| std::mem::replace(it, prefixes) != *it);
         speaker.session.status()
     }
 

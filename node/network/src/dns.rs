@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use skep_cni::{Attachment, Network, add_loopback_address, remove_loopback_address};
-use skep_dns::{Change, PodLink, Process};
+use skep_dns::{Change, PodInterface, Process};
 use skep_netstream::Replica;
 use skep_supervisor::Tasks;
 use skep_telemetry::Component;
@@ -85,9 +85,9 @@ pub(crate) fn start(
         }
     });
     tasks.spawn("dns", move |stop| {
-        let links = WatchStream::new(network.subscribe());
-        let links = links.map(|attachments| attachments.iter().map(link).collect::<Vec<_>>()).boxed();
-        let run = run(server.clone(), links, zone::changes(replica.events(), replica.events(), &quarantine));
+        let interfaces = WatchStream::new(network.subscribe());
+        let interfaces = interfaces.map(|attachments| attachments.iter().map(interface).collect::<Vec<_>>()).boxed();
+        let run = run(server.clone(), interfaces, zone::changes(replica.events(), replica.events(), &quarantine));
         stop.run_until_cancelled_owned(async move {
             if let Err(error) = run.await {
                 tracing::error!(%error, "the DNS server failed; starting a new one");
@@ -100,14 +100,14 @@ pub(crate) fn start(
 /// Starts a server, and keeps it up to date until it fails or an input ends.
 async fn run(
     options: skep_dns::Options,
-    mut links: BoxStream<'static, Vec<PodLink>>,
+    mut interfaces: BoxStream<'static, Vec<PodInterface>>,
     mut changes: BoxStream<'static, Change>,
 ) -> io::Result<()> {
-    let mut server = Process::start(options, links.next().await.unwrap_or_default()).await?;
+    let mut server = Process::start(options, interfaces.next().await.unwrap_or_default()).await?;
     loop {
         tokio::select! {
-            next = links.next() => match next {
-                Some(next) => server.set_links(next).await?,
+            next = interfaces.next() => match next {
+                Some(next) => server.set_interfaces(next).await?,
                 None => return Ok(()),
             },
             next = changes.next() => match next {
@@ -130,7 +130,7 @@ pub(crate) async fn remove_addresses(addresses: &[IpAddr]) -> Result<()> {
     Ok(())
 }
 
-fn link(attachment: &Attachment) -> PodLink {
+fn interface(attachment: &Attachment) -> PodInterface {
     let (namespace, pod) = (attachment.pod_namespace.clone(), attachment.pod_name.clone());
-    PodLink { name: attachment.host_ifname.clone(), namespace, pod, search: attachment.search.clone() }
+    PodInterface { name: attachment.host_ifname.clone(), namespace, pod, search: attachment.search.clone() }
 }

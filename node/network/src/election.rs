@@ -109,7 +109,7 @@ impl Candidate {
         }
         work.shutdown().await;
         if releases {
-            let _late = timeout(REQUEST_TIMEOUT, self.delete(self.held_by(&self.node))).await;
+            let _late = timeout(REQUEST_TIMEOUT, self.delete(self.owned_by(&self.node))).await;
         }
     }
 
@@ -142,8 +142,7 @@ impl Candidate {
                 Action::Beat => self.beat().await,
                 Action::Acquire(address) => self.acquire(*address).await,
                 Action::Release(address) => {
-                    self.delete(self.held_by(&self.node).into_iter().filter(|(held, _)| held == address).collect())
-                        .await
+                    self.delete(self.owned_by(&self.node).into_iter().filter(|(it, _)| it == address).collect()).await
                 }
                 Action::Check(node) => self.check(node).await,
             }
@@ -200,18 +199,18 @@ impl Candidate {
 
     /// Both reads must succeed: while the API server is unreachable, no node can renew.
     async fn check(&self, node: &str) -> kube::Result<()> {
-        let (api, name, mut held) = (self.api(), format!("{HEARTBEAT}{node}"), self.held_by(node));
+        let (api, name, mut owned) = (self.api(), format!("{HEARTBEAT}{node}"), self.owned_by(node));
         let first = api.get_opt(&name).await?;
         sleep(SILENCE).await;
         if api.get_opt(&name).await? != first {
             return Ok(());
         }
-        held.retain(|(address, _)| self.wanted.borrow().contains(address));
-        tracing::info!(node, addresses = held.len(), "node missed its heartbeats; releasing its addresses");
-        self.delete(held).await
+        owned.retain(|(address, _)| self.wanted.borrow().contains(address));
+        tracing::info!(node, addresses = owned.len(), "node missed its heartbeats; releasing its addresses");
+        self.delete(owned).await
     }
 
-    fn held_by(&self, node: &str) -> Vec<(IpAddr, Option<String>)> {
+    fn owned_by(&self, node: &str) -> Vec<(IpAddr, Option<String>)> {
         let all = self.holders.borrow();
         let own = all.iter().flatten().filter(|(_, holder)| holder.node == node);
         own.map(|(address, holder)| (*address, holder.uid.clone())).collect()

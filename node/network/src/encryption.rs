@@ -60,20 +60,20 @@ impl Encryptor {
     pub(crate) async fn write(&mut self, options: &Options, nodes: &Nodes) -> Result<BTreeSet<IpAddr>> {
         let Some(wireguard) = self.wireguard.clone() else { return Ok(BTreeSet::new()) };
         let (own, is_required) = (nodes.get(&options.name), options.encryption == Encryption::Required);
-        let mut held = wireguard.status().await.context("read the WireGuard devices")?;
-        self.observe_keys(&held, own);
+        let mut status = wireguard.status().await.context("read the WireGuard devices")?;
+        self.observe_keys(&status, own);
         if let Some((slot, has_key)) = self.plan_key(own) {
             wireguard.set_key(slot, has_key).await.context("set the WireGuard key")?;
             tracing::info!(slot, "{} WireGuard key", if has_key { "created a" } else { "retired the old" });
-            held = wireguard.status().await.context("read the WireGuard devices")?;
-            self.observe_keys(&held, own);
+            status = wireguard.status().await.context("read the WireGuard devices")?;
+            self.observe_keys(&status, own);
         }
         let remotes = plan_routing(nodes.specs(), &options.name, RoutingMode::Vxlan, &[]).remotes;
         let has_handshake =
-            |device: usize, key: &str| held.peers[device].get(key).is_some_and(|it| it.handshake.is_some());
-        let is_committed = |end| is_required || held.routes.contains_key(&end);
+            |device: usize, key: &str| status.peers[device].get(key).is_some_and(|it| it.handshake.is_some());
+        let is_committed = |end| is_required || status.routes.contains_key(&end);
         let spec = plan_wireguard(&self.keys, nodes.specs(), &remotes, has_handshake, is_committed);
-        for (node, error) in wireguard.apply(&spec, &held).await.context("write WireGuard peers")? {
+        for (node, error) in wireguard.apply(&spec, &status).await.context("write WireGuard peers")? {
             tracing::warn!(%node, %error, "failed to route a node through WireGuard");
         }
         for &address in &options.node_ips {
@@ -108,13 +108,13 @@ impl Encryptor {
     }
 
     /// The kernel has the keys, and the Node their times. A key without one is the newest.
-    fn observe_keys(&mut self, held: &WireGuardStatus, own: Option<&NodeSpec>) {
+    fn observe_keys(&mut self, status: &WireGuardStatus, own: Option<&NodeSpec>) {
         let published = own.iter().flat_map(|own| own.keys.iter().flatten());
         self.created.extend(published.map(|it| (it.key.clone(), it.created_s)));
-        self.created.retain(|key, _| held.keys.iter().flatten().any(|held| held == key));
+        self.created.retain(|key, _| status.keys.iter().flatten().any(|it| it == key));
         let after_all = self.created.values().max().map_or(0, |latest| latest.saturating_add(1));
         let now = jiff::Timestamp::now().as_second().max(after_all);
-        self.keys = held.keys.clone().map(|key| {
+        self.keys = status.keys.clone().map(|key| {
             let key = key?;
             Some(PublicKey { created_s: *self.created.entry(key.clone()).or_insert(now), key })
         });

@@ -51,7 +51,7 @@ impl PodEndpoints {
         for row in self.datapath.inspect().endpoints().context("read endpoints")? {
             if !attachments.iter().any(|one| one.addresses.contains(&row.address)) {
                 self.datapath.remove_endpoint(&[row.address])?;
-                self.datapath.detach_pod_link(row.ifindex)?;
+                self.datapath.detach_pod_interface(row.ifindex)?;
             }
         }
         Ok(())
@@ -69,7 +69,7 @@ impl Endpoints for PodEndpoints {
                 attachment.addresses.iter().try_for_each(|address| tables.attach(*address, namespace, name, known))
             })?;
         }
-        self.datapath.attach_pod_link(attachment.host_ifindex)?;
+        self.datapath.attach_pod_interface(attachment.host_ifindex)?;
         let mut desired = self.desired.lock();
         self.datapath.upsert_endpoint(&spec)?;
         desired.extend(attachment.addresses.iter().map(|address| (*address, spec.clone())));
@@ -90,7 +90,7 @@ impl Endpoints for PodEndpoints {
     }
 
     fn interface_removed(&self, attachment: &Attachment) -> Result<()> {
-        Ok(self.datapath.detach_pod_link(attachment.host_ifindex)?)
+        Ok(self.datapath.detach_pod_interface(attachment.host_ifindex)?)
     }
 }
 
@@ -100,23 +100,23 @@ impl Verify for PodEndpoints {
         let text = |pod: &str, ifindex: u32, mac: [u8; 6], translation: ServiceTranslation| {
             format!("{pod} on interface {ifindex} with MAC address {mac:02x?}, {translation} translation")
         };
-        let held = kernel.endpoints()?.into_iter();
-        let mut held: BTreeMap<IpAddr, String> =
-            held.map(|row| (row.address, text(&row.pod, row.ifindex, row.pod_mac, row.translation))).collect();
+        let current = kernel.endpoints()?.into_iter();
+        let mut current: BTreeMap<IpAddr, String> =
+            current.map(|row| (row.address, text(&row.pod, row.ifindex, row.pod_mac, row.translation))).collect();
         let mut differences = Vec::new();
         for (address, spec) in &*desired {
             let wanted = text(&spec.pod, spec.ifindex, spec.pod_mac, spec.translation);
-            let holds = held.remove(address).unwrap_or_default();
+            let holds = current.remove(address).unwrap_or_default();
             if wanted != holds {
                 let key = address.to_string();
-                differences.push(Difference { table: "ENDPOINTS", key, desired: wanted, held: holds });
+                differences.push(Difference { table: "ENDPOINTS", key, desired: wanted, actual: holds });
             }
         }
-        let stale = held.into_iter().map(|(address, holds)| Difference {
+        let stale = current.into_iter().map(|(address, holds)| Difference {
             table: "ENDPOINTS",
             key: address.to_string(),
             desired: String::new(),
-            held: holds,
+            actual: holds,
         });
         differences.extend(stale);
         Ok(differences)

@@ -44,9 +44,9 @@ fn by_pod(attachments: &[Attachment]) -> BTreeMap<ObjectName, HostPorts> {
     let mut newest: BTreeMap<ObjectName, &Attachment> = BTreeMap::new();
     for one in attachments.iter().filter(|one| !one.port_mappings.is_empty()) {
         let name = if one.pod_name.is_empty() { &one.container_id } else { &one.pod_name };
-        let held = newest.entry(ObjectName::new(&one.pod_namespace, name)).or_insert(one);
-        if held.host_ifindex < one.host_ifindex {
-            *held = one;
+        let current = newest.entry(ObjectName::new(&one.pod_namespace, name)).or_insert(one);
+        if current.host_ifindex < one.host_ifindex {
+            *current = one;
         }
     }
     let ports = |one: &Attachment| HostPorts {

@@ -40,7 +40,7 @@ mod encryption;
 mod endpoints;
 mod host_ports;
 mod inputs;
-mod links;
+mod interfaces;
 mod load_balancers;
 mod loops;
 mod metrics;

@@ -85,6 +85,6 @@ impl LoadBalancers {
         let (now, later): (Vec<_>, Vec<_>) = all.partition(|(name, it)| before.contains(it) || !is_waiting(name));
         self.is_changed = !later.is_empty();
         let now = Some(now.into_iter().map(|(_, address)| address).collect());
-        self.addresses.send_if_modified(|held| std::mem::replace(held, now) != *held);
+        self.addresses.send_if_modified(|it| std::mem::replace(it, now) != *it);
     }
 }

@@ -113,14 +113,14 @@ impl Loops<'_> {
     ) -> Result<()> {
         let Self { node, options, client, watches, tasks } = self;
         let tables = node.tables.clone().context("the datapath is not open")?;
-        let links = node.links.clone().context("the datapath is not open")?;
-        services::start_upkeep(&tables, stale::PodNamespaces::Own(network.subscribe()), tasks);
+        let interfaces = node.interfaces.clone().context("the datapath is not open")?;
+        services::start_maintenance(&tables, stale::PodNamespaces::Own(network.subscribe()), tasks);
         let (sleepers, server, replica) = (Arc::clone(&tables), watches.stream.clone(), watches.replica.clone());
         tasks.spawn("sleep", move |stop| {
             on_own_thread(sleep::run(Arc::clone(&sleepers), server.clone(), replica.clone(), stop))
         });
-        let (addresses, attachments) = (links.addresses(), network.subscribe());
-        tasks.spawn("links", move |stop| Arc::clone(&links).run(stop));
+        let (addresses, attachments) = (interfaces.addresses(), network.subscribe());
+        tasks.spawn("interfaces", move |stop| Arc::clone(&interfaces).run(stop));
         let identity = NodeIdentity {
             name: options.name.clone(),
             zone: options.labels.get(ZONE).cloned(),

@@ -13,7 +13,7 @@ use skep_observe::{InspectService, Timing};
 
 use crate::bgp::Peers;
 use crate::endpoints::PodEndpoints;
-use crate::links::Links;
+use crate::interfaces::Interfaces;
 use crate::policy::PolicyTables;
 use crate::proxy_health::ProxyHealth;
 use crate::services::ServiceTables;
@@ -33,7 +33,7 @@ pub struct NodeNetwork {
     pub(crate) health: Arc<ProxyHealth>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) datapath: Option<Arc<Datapath>>,
-    pub(crate) links: Option<Arc<Links>>,
+    pub(crate) interfaces: Option<Arc<Interfaces>>,
     pub(crate) tables: Option<Arc<ServiceTables>>,
     pub(crate) policy_tables: Option<Arc<PolicyTables>>,
     pub(crate) network: Option<Arc<Network>>,
@@ -56,7 +56,7 @@ impl NodeNetwork {
             health: Arc::default(),
             peers: Arc::default(),
             datapath: None,
-            links: None,
+            interfaces: None,
             tables: None,
             policy_tables: None,
             network: None,
@@ -79,9 +79,10 @@ impl NodeNetwork {
         let datapath = Arc::new(self.open_datapath(cgroup, pods_cgroup, sizes)?);
         self.datapath = Some(Arc::clone(&datapath));
         let uplinks =
-            Links::open(&datapath, &self.options.links, &self.options.node_ips, &self.options.pod_cidrs).await?;
+            Interfaces::open(&datapath, &self.options.interfaces, &self.options.node_ips, &self.options.pod_cidrs)
+                .await?;
         let uplinks = Arc::new(uplinks);
-        self.links = Some(Arc::clone(&uplinks));
+        self.interfaces = Some(Arc::clone(&uplinks));
         let tables = Arc::new(ServiceTables::new(Arc::clone(&datapath)));
         metrics::register(self.options.pin_dir(), Arc::downgrade(&tables), self.options.pod_cidrs.clone());
         self.peers.register_metrics();
@@ -91,19 +92,19 @@ impl NodeNetwork {
         let policy_tables = Arc::new(PolicyTables::open(Arc::clone(&datapath), server, failsafe)?);
         self.policy_tables = Some(Arc::clone(&policy_tables));
         let translation = self.options.service_translation;
-        let links = Arc::new(PodEndpoints::new(Arc::clone(&datapath), Arc::clone(&policy_tables), translation));
+        let interfaces = Arc::new(PodEndpoints::new(Arc::clone(&datapath), Arc::clone(&policy_tables), translation));
         let network = skep_cni::Options {
             pod_cidrs: self.options.pod_cidrs.clone(),
             node_ips: self.options.node_ips.clone(),
-            link: self.options.links.first().cloned(),
+            interface: self.options.interfaces.first().cloned(),
             lease_file: self.options.state_dir.join("cni/leases.json"),
             mtu: None,
             mtu_overhead: self.options.overhead(),
             netkit: self.options.netkit,
             netns: None,
         };
-        let network = Arc::new(Network::open(network, Arc::clone(&links) as Arc<_>).await?);
-        links.retain(&network.attachments().await)?;
+        let network = Arc::new(Network::open(network, Arc::clone(&interfaces) as Arc<_>).await?);
+        interfaces.retain(&network.attachments().await)?;
         self.network = Some(Arc::clone(&network));
         self.dns_fallback = dns::reserve(&self.options).await?;
         let (pods, names) = (PodNamespaces::Own(network.subscribe()), Arc::downgrade(&policy_tables));
@@ -114,7 +115,7 @@ impl NodeNetwork {
             &datapath,
             Some(&network),
             [Arc::clone(&self.programming), Arc::clone(&self.policy_timing)],
-            &[tables, links, policy_tables, uplinks],
+            &[tables, interfaces, policy_tables, uplinks],
         )
         .with_dns(dns::server_dir(&self.options))
         .with_traffic(self.accounting.as_ref().map(|it| Arc::clone(&it.traffic)))
@@ -163,7 +164,7 @@ impl NodeNetwork {
             report(dns::remove_addresses(&self.options.dns_addresses).await);
         }
         self.release().await;
-        (self.tables, self.policy_tables, self.links) = (None, None, None);
+        (self.tables, self.policy_tables, self.interfaces) = (None, None, None);
         if let Some(datapath) = self.datapath.take() {
             report(detach(datapath, &self.options.pin_dir()).await);
         }

@@ -14,7 +14,7 @@ use skep_dns::{Name, Stub};
 use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation};
 use skep_observe::FlowExport;
 
-use crate::links;
+use crate::interfaces;
 
 /// The options of a node's network. They do not change while it runs.
 #[derive(Debug, Clone)]
@@ -28,7 +28,7 @@ pub struct Options {
     /// The node's own addresses, the primary one first.
     pub node_ips: Vec<IpAddr>,
     /// The external interfaces. The first one leads to the other nodes.
-    pub links: Vec<String>,
+    pub interfaces: Vec<String>,
     /// The ranges of this node's pod addresses.
     pub pod_cidrs: Vec<IpNet>,
     /// The ranges of Services' cluster IPs.
@@ -85,8 +85,8 @@ impl Options {
     /// # Errors
     /// The first invalid option, by name.
     pub fn validate(&self) -> Result<()> {
-        links::validate(&self.links)?;
-        ensure!(!self.has_tunnel() || !self.links.is_empty(), "links: a tunnel requires an egress interface");
+        interfaces::validate(&self.interfaces)?;
+        ensure!(!self.has_tunnel() || !self.interfaces.is_empty(), "interfaces: a tunnel requires an egress interface");
         ensure!(
             self.encryption == Encryption::None || self.xdp != Xdp::Native,
             "xdp: native would forward packets without encryption: use auto or off"

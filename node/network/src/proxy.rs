@@ -39,7 +39,7 @@ use self::status::Status;
 pub use self::status::{PROXY_CONDITION, ProxyState, SERVING_LABEL, SWITCH_LABEL};
 use self::takeover::Takeover;
 use crate::inputs::on_own_thread;
-use crate::links::{self, Links};
+use crate::interfaces::{self, Interfaces};
 use crate::node::detach;
 use crate::proxy_health::{self, ProxyHealth};
 use crate::quarantine::Quarantine;
@@ -64,7 +64,7 @@ pub struct ProxyOptions {
     pub node_ips: Vec<IpAddr>,
     /// The interfaces that clients outside the node use. Missing interfaces are added when they
     /// appear.
-    pub links: Vec<String>,
+    pub interfaces: Vec<String>,
     /// How packets from outside reach backends on other hosts.
     pub xdp: Xdp,
     /// Size of the connection table; `None` to choose it by the machine's memory.
@@ -106,7 +106,7 @@ impl ProxyOptions {
             let of_family = self.node_ips.iter().filter(|ip| ip.is_ipv4() == v4).count();
             ensure!(of_family < 2, "node_ips: at most one of each address family is allowed");
         }
-        links::validate(&self.links)
+        interfaces::validate(&self.interfaces)
     }
 
     /// The proxy's directory in bpffs.
@@ -173,7 +173,7 @@ async fn serve(
 ) -> Result<()> {
     let is_stuck = options.handover.is_none() && datapath.phase() != Phase::Serving;
     ensure!(!is_stuck, "an earlier daemon left this node to kube-proxy: pass --takeover");
-    let links = Arc::new(Links::open(datapath, &options.links, &options.node_ips, &[]).await?);
+    let interfaces = Arc::new(Interfaces::open(datapath, &options.interfaces, &options.node_ips, &[]).await?);
     let tables = Arc::new(ServiceTables::beside(Arc::clone(datapath)));
     metrics::register(options.pin_dir(), Arc::downgrade(&tables), Vec::new());
     let timing = Arc::<Timing>::default();
@@ -185,18 +185,18 @@ async fn serve(
         datapath,
         None,
         [Arc::clone(&timing), Arc::default()],
-        &[Arc::clone(&tables) as Arc<dyn Verify>, Arc::clone(&links) as _],
+        &[Arc::clone(&tables) as Arc<dyn Verify>, Arc::clone(&interfaces) as _],
     )
     .with_traffic(accounting.as_ref().map(|it| Arc::clone(&it.traffic)));
     let socket = Socket::serve(&socket_path(&options.state_dir), None, inspect)?;
     let mut tasks = Tasks::new(stop);
     let recorder = Recorder::spawn(client.clone(), "skep-service-proxy", stop.clone());
     crate::conntrack::start(tables.datapath(), recorder, &options.name, &mut tasks);
-    crate::services::start_upkeep(&tables, pods, &mut tasks);
+    crate::services::start_maintenance(&tables, pods, &mut tasks);
     if let Some(accounting) = accounting {
         accounting.start(None, &mut tasks);
     }
-    tasks.spawn("links", move |stop| Arc::clone(&links).run(stop));
+    tasks.spawn("interfaces", move |stop| Arc::clone(&interfaces).run(stop));
     tracing::info!(node = options.name, phase = ?datapath.phase(), "service proxy started");
     let health = Arc::<ProxyHealth>::default();
     start_lifecycle(options, client, datapath, &health, &mut tasks, stop);
@@ -232,7 +232,7 @@ fn start_lifecycle(
     let (datapath, health) = (Arc::clone(datapath), Arc::clone(health));
     let status = Arc::new(Status::new(client, &options.name, stop));
     let examined = Arc::clone(&datapath);
-    let unfit = Arc::new(move || skep_observe::Preflight::unfit(&examined));
+    let unfit = Arc::new(move || skep_observe::Preflight::error_messages(&examined));
     let lifecycle = Lifecycle { handover, datapath, takeover, health, status, unfit };
     let (client, name) = (client.clone(), options.name.clone());
     tasks.spawn("lifecycle", move |stop| lifecycle.clone().run(client.clone(), name.clone(), stop));
@@ -303,7 +303,7 @@ mod tests {
             name: "ip-192-0-2-1.example".to_owned(),
             state_dir: PathBuf::from("/var/lib/skep/x"),
             node_ips: vec!["192.0.2.1".parse().unwrap()],
-            links: vec!["eth0".to_owned()],
+            interfaces: vec!["eth0".to_owned()],
             xdp: Xdp::default(),
             conntrack_max: None,
             traffic_accounting: true,
@@ -328,7 +328,7 @@ mod tests {
             (ProxyOptions { state_dir: PathBuf::from("x"), ..good() }, "state_dir"),
             (ProxyOptions { node_ips: Vec::new(), ..good() }, "node_ips"),
             (ProxyOptions { node_ips: two.to_vec(), ..good() }, "node_ips"),
-            (ProxyOptions { links: vec![String::new()], ..good() }, "links"),
+            (ProxyOptions { interfaces: vec![String::new()], ..good() }, "interfaces"),
         ] {
             let error = bad.validate().unwrap_err().to_string();
             assert!(error.starts_with(&format!("{field}: ")), "{error}");

@@ -74,7 +74,7 @@ impl ProxyHealth {
 
     /// Closes all ports that kube-proxy uses too, or opens them as soon as they are free.
     pub(crate) fn yield_ports(&self, yields: bool) {
-        self.yields_ports.send_if_modified(|held| std::mem::replace(held, yields) != yields);
+        self.yields_ports.send_if_modified(|it| std::mem::replace(it, yields) != yields);
     }
 
     pub(crate) fn yields_ports(&self) -> bool {
@@ -92,7 +92,7 @@ impl ProxyHealth {
         address: SocketAddr,
         mut open: Option<TcpListener>,
         router: Router,
-        is_held: &AtomicBool,
+        is_bound: &AtomicBool,
     ) {
         let mut yields = self.yields_ports.subscribe();
         loop {
@@ -104,12 +104,12 @@ impl ProxyHealth {
             if let Ok(listener) = listener {
                 let connections = CancellationToken::new();
                 let _close = connections.clone().drop_guard();
-                is_held.store(true, Ordering::Relaxed);
+                is_bound.store(true, Ordering::Relaxed);
                 tokio::select! {
                     () = skep_https::serve_health(listener, connections, TowerToHyperService::new(router.clone())) => {}
                     _ = async { yields.wait_for(|yields| *yields).await.is_ok() } => {}
                 }
-                is_held.store(false, Ordering::Relaxed);
+                is_bound.store(false, Ordering::Relaxed);
             }
             tokio::time::sleep(BIND_INTERVAL).await;
         }

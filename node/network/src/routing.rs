@@ -30,16 +30,16 @@ const IDLE_TICKS: u32 = 30;
 /// # Errors
 /// A device cannot be created.
 pub(crate) async fn ensure_tunnel_devices(options: &Options) -> Result<Option<WireGuard>> {
-    let link = options.links.first().filter(|_| options.has_tunnel());
-    let wireguard = match link.filter(|_| options.encryption != Encryption::None) {
-        Some(link) => {
-            Some(WireGuard::open(None, link, options.wireguard_overhead()).await.context("set up encryption")?)
+    let interface = options.interfaces.first().filter(|_| options.has_tunnel());
+    let wireguard = match interface.filter(|_| options.encryption != Encryption::None) {
+        Some(interface) => {
+            Some(WireGuard::open(None, interface, options.wireguard_overhead()).await.context("set up encryption")?)
         }
         None => remove_wireguard().await.map(|()| None).context("remove the WireGuard devices")?,
     };
-    match link {
-        Some(link) => {
-            let ensured = ensure_overlay(None, link, options.tunnel_port, options.overhead()).await;
+    match interface {
+        Some(interface) => {
+            let ensured = ensure_overlay(None, interface, options.tunnel_port, options.overhead()).await;
             ensured.with_context(|| format!("create the tunnel device (--tunnel-port {})", options.tunnel_port))?;
         }
         None => remove_overlay(None).await.context("remove the tunnel device")?,

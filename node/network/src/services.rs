@@ -70,7 +70,7 @@ pub(crate) struct ServiceLoop {
 
 /// Adds the tasks that look after the backends in the tables: those that were removed, those that
 /// fail and those that are new.
-pub(crate) fn start_upkeep(tables: &Arc<ServiceTables>, pods: PodNamespaces, tasks: &mut Tasks) {
+pub(crate) fn start_maintenance(tables: &Arc<ServiceTables>, pods: PodNamespaces, tasks: &mut Tasks) {
     let pods = tables.pods.get_or_init(|| pods).clone();
     let (datapath, gone, tables) = (Arc::clone(tables.datapath()), tables.backends_removed(), Arc::clone(tables));
     tasks.spawn("stale-sockets", move |stop| stale::run(Arc::clone(&datapath), pods.clone(), Arc::clone(&gone), stop));

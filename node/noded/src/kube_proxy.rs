@@ -57,8 +57,8 @@ fn backends(family: &str) -> Vec<String> {
         backends.push(family.to_owned());
     }
     let names = if family == "iptables" { "ip_tables_names" } else { "ip6_tables_names" };
-    let held = std::fs::read_to_string(Path::new("/proc/thread-self/net").join(names)).unwrap_or_default();
-    if !held.trim().is_empty() && is_installed(&format!("{legacy}-save")) {
+    let value = std::fs::read_to_string(Path::new("/proc/thread-self/net").join(names)).unwrap_or_default();
+    if !value.trim().is_empty() && is_installed(&format!("{legacy}-save")) {
         backends.push(legacy);
     }
     backends

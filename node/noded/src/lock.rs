@@ -23,8 +23,8 @@ impl Lock {
         // Anyone who can read the file can lock it, and so keep the node from starting.
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
         let file = file.with_context(|| format!("open {}", path.display()))?;
-        let mut held = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-            Ok(held) => held,
+        let mut locked = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+            Ok(locked) => locked,
             Err((mut file, nix::errno::Errno::EWOULDBLOCK)) => {
                 let mut pid = String::new();
                 // The pid is only for the error message.
@@ -43,10 +43,10 @@ impl Lock {
             writeln!(file, "{}", std::process::id())
         };
         // The pid is only for the error message above, and the disk may be full.
-        if let Err(error) = write(&mut held) {
+        if let Err(error) = write(&mut locked) {
             tracing::warn!(?path, %error, "failed to write the pid to the lock file");
         }
-        Ok(Lock { _held: held })
+        Ok(Lock { _held: locked })
     }
 }
 

@@ -45,7 +45,7 @@ pub struct Options {
     /// The interfaces on which node ports are open to clients outside the node. The first one leads
     /// to the other nodes. Without any, only this node can reach them. Missing interfaces are added
     /// when they appear.
-    pub links: Vec<String>,
+    pub interfaces: Vec<String>,
     /// The pod CIDRs: one, or one per address family. If empty, the control plane allocates them.
     pub pod_cidrs: Vec<IpNet>,
     /// The range of Services' cluster IPs.
@@ -156,7 +156,7 @@ impl Default for Options {
             name: "skep".to_owned(),
             state_dir: PathBuf::from("/var/lib/skep/skep"),
             node_ips: Vec::new(),
-            links: Vec::new(),
+            interfaces: Vec::new(),
             pod_cidrs: Vec::new(),
             service_cidrs: vec![Ipv4Net::new_assert(Ipv4Addr::new(10, 96, 0, 0), 16).into()],
             kept_logs_bytes: 256 << 20,
@@ -286,7 +286,7 @@ impl Options {
             state_dir: self.state_dir.clone(),
             labels: self.labels.clone(),
             node_ips: self.node_ips.clone(),
-            links: self.links.clone(),
+            interfaces: self.interfaces.clone(),
             pod_cidrs: self.pod_cidrs.clone(),
             service_cidrs: self.service_cidrs.clone(),
             dns_addresses: if self.serve_dns { self.cluster_dns.clone() } else { Vec::new() },
@@ -341,8 +341,8 @@ mod tests {
             (Options { node_ips: vec![ip("10.42.0.9")], pod_cidrs: pods("10.42.0.0/24"), ..good() }, "pod_cidrs"),
             (Options { node_ips: vec![ip("10.96.0.9")], ..good() }, "service_cidrs"),
             (Options { pod_cidrs: pods("10.96.3.0/24"), ..good() }, "pod_cidrs"),
-            (Options { links: vec!["a/b".to_owned()], ..good() }, "links"),
-            (Options { routing: RoutingMode::Vxlan, ..good() }, "links"),
+            (Options { interfaces: vec!["a/b".to_owned()], ..good() }, "interfaces"),
+            (Options { routing: RoutingMode::Vxlan, ..good() }, "interfaces"),
             (Options { images: vec![PathBuf::from("/none")], ..good() }, "images"),
             (Options { cluster_domain: "a..b".to_owned(), ..good() }, "cluster_domain"),
             (Options { serve_dns: true, ..good() }, "cluster_dns"),

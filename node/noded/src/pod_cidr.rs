@@ -25,13 +25,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) async fn allocated(mut kubelet: skep_kubelet::Options, client: &Client, file: &Path) -> Result<Vec<IpNet>> {
     kubelet.pod_cidrs = load(file);
     let api = Api::<Node>::all(client.clone());
-    let held: Vec<IpNet> = kubelet.pod_cidrs.iter().filter_map(|range| range.parse().ok()).collect();
+    let current: Vec<IpNet> = kubelet.pod_cidrs.iter().filter_map(|range| range.parse().ok()).collect();
     loop {
         let registered = tokio::select! {
             registered = skep_kubelet::register(&kubelet, client) => registered,
             () = tokio::time::sleep(API_WAIT), if !kubelet.pod_cidrs.is_empty() => {
                 tracing::warn!(node = kubelet.node_name, "API server unreachable; starting with the pod CIDR of the last run");
-                return Ok(held);
+                return Ok(current);
             }
         };
         let node = match registered {

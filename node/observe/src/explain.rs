@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
-use skep_bpf::{Error, Explainer, Explanation, Inspector, Outcome, Question, Step, Surroundings};
+use skep_bpf::{Error, ExplainContext, Explainer, Explanation, Inspector, Outcome, Question, Step};
 
 use crate::nouns::entry;
 use crate::v1;
@@ -29,7 +29,7 @@ pub type FindPod<'a> = &'a dyn Fn(&str, &str) -> Vec<IpAddr>;
 /// A name or port is unknown, or a program cannot be run.
 pub fn explain(
     kernel: &Inspector,
-    around: &Surroundings,
+    around: &ExplainContext,
     find_pod: FindPod<'_>,
     request: &v1::ExplainRequest,
 ) -> Result<v1::Explanation, ExplainError> {
@@ -178,8 +178,8 @@ impl Names<'_> {
                 "UDP" => Target { address: row.address, port: number, proto: PROTO_UDP },
                 _ => continue,
             };
-            let held = port_name(&row.name);
-            let (service, own_port) = held.split_once(':').unwrap_or((held, ""));
+            let current = port_name(&row.name);
+            let (service, own_port) = current.split_once(':').unwrap_or((current, ""));
             let is_port = port.is_none_or(|port| port == own_port || port.parse() == Ok(target.port));
             if service == name && is_port && proto.is_none_or(|proto| proto == target.proto) {
                 found.push(target);

@@ -134,10 +134,10 @@ impl Sink {
     async fn send(&mut self, node: &str, events: Vec<v1::FlowEvent>) -> Result<(), Failure> {
         match self {
             Self::File(options, open) => {
-                let (options, held) = (options.clone(), open.take());
+                let (options, current) = (options.clone(), open.take());
                 let write = move || {
                     let lines: Vec<_> = events.iter().map(serde_json::to_vec).collect::<Result<_, _>>()?;
-                    let mut file = held.map_or_else(|| LogFile::open(&options), Ok)?;
+                    let mut file = current.map_or_else(|| LogFile::open(&options), Ok)?;
                     file.write(&lines).map(|()| file)
                 };
                 *open = Some(tokio::task::spawn_blocking(write).await??);

@@ -45,7 +45,7 @@ pub use lookup::{Lookups, Resolution, TraceRoute};
 pub use nouns::{Query, delete_connections, get};
 pub use preflight::{KubeProxy, Preflight};
 pub use service::{Bgp, InspectService};
-pub use skep_bpf::{CapturedPacket, Inspector, SNAP_LEN_MAX, Surroundings, pin_dir};
+pub use skep_bpf::{CapturedPacket, ExplainContext, Inspector, SNAP_LEN_MAX, pin_dir};
 pub use skep_dns::report as dns_report;
 pub use skep_tables::Difference;
 pub use timing::Timing;

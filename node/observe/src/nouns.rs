@@ -11,7 +11,7 @@ use skep_abi::{
 use skep_bpf::{AffinityRow, ConnectionRow, Error, Inspector, NeighbourRow, SnatPorts};
 use skep_tables::{MapCopies, MapEntry, Selection, ServiceRow, browse};
 
-use crate::read::{link_name, mac, program_rows};
+use crate::read::{interface_name, mac, program_rows};
 use crate::{read, v1};
 
 /// Parameters of a request.
@@ -23,20 +23,21 @@ const SAMPLE_MAX: Duration = Duration::from_secs(60);
 /// Destinations in [`v1::ConnectionStats::fullest`].
 const FULLEST: usize = 5;
 
-/// The rows of a noun as JSON; `None` if it is unknown. `links` as for [`crate::read::endpoints`].
+/// The rows of a noun as JSON; `None` if it is unknown. `with_ifnames` as for
+/// [`crate::read::endpoints`].
 ///
 /// # Errors
 /// A map cannot be read, or the noun needs the node's network namespace.
-pub fn get(kernel: &Inspector, noun: &str, query: &Query, links: bool) -> Result<Option<String>, Error> {
+pub fn get(kernel: &Inspector, noun: &str, query: &Query, with_ifnames: bool) -> Result<Option<String>, Error> {
     Ok(match noun {
         "status" => json(&read::status(kernel)?),
         "service" if query.contains_key("brief") => json(&read::services_briefly(kernel)?),
         "service" => json(&read::services(kernel, None)?),
         "backend" => json(&read::backends(read::services(kernel, None)?)),
-        "endpoint" => json(&read::endpoints(kernel, links)?),
+        "endpoint" => json(&read::endpoints(kernel, with_ifnames)?),
         "ipcache" => json(&read::remotes(kernel)?),
         "map" => json(&read::maps(kernel)?),
-        "prog" => json(&read::programs(kernel, links)?),
+        "prog" => json(&read::programs(kernel, with_ifnames)?),
         "policy" => json(&read::policy(kernel)?),
         "identity" => json(&read::identities(kernel)?),
         "fqdn" => json(&kernel.resolved()?.into_iter().map(resolved).collect::<Vec<_>>()),
@@ -61,7 +62,7 @@ pub fn get(kernel: &Inspector, noun: &str, query: &Query, links: bool) -> Result
         "prog-stats" => {
             let asked = query.get("interval_ms").and_then(|text| text.parse().ok()).map(Duration::from_millis);
             let rows = kernel.sample_programs(asked.unwrap_or(SAMPLE).min(SAMPLE_MAX))?;
-            json(&program_rows(rows, links))
+            json(&program_rows(rows, with_ifnames))
         }
         _ => None,
     })
@@ -162,7 +163,7 @@ fn neighbours(kernel: &Inspector) -> Result<Vec<v1::Neighbour>, Error> {
     let row = |row: NeighbourRow| v1::Neighbour {
         node: nodes.iter().find(|one| one.node == Some(row.address)).map(|one| one.name.clone()).unwrap_or_default(),
         address: row.address.to_string(),
-        link: link_name(row.ifindex).unwrap_or_default(),
+        interface: interface_name(row.ifindex).unwrap_or_default(),
         mac: row.mac.map(mac).unwrap_or_default(),
         state: row.state.to_owned(),
     };
@@ -190,19 +191,19 @@ fn maglev(kernel: &Inspector) -> Result<Vec<v1::Maglev>, Error> {
 }
 
 fn config(kernel: &Inspector) -> Result<v1::Config, Error> {
-    let held = kernel.config()?;
-    let has = |flag| held.flags & flag != 0;
+    let config = kernel.config()?;
+    let has = |flag| config.flags & flag != 0;
     let address = |ip: Ip| if ip.is_none() { String::new() } else { ip.to_string() };
     Ok(v1::Config {
-        node_ports: format!("{}-{}", held.node_port_min, held.node_port_max),
-        nat_ports: format!("{}-{}", held.nat_port_min, held.nat_port_max),
+        node_ports: format!("{}-{}", config.node_port_min, config.node_port_max),
+        nat_ports: format!("{}-{}", config.nat_port_min, config.nat_port_max),
         masquerade: has(CONFIG_MASQUERADE),
         foreign_pods: has(CONFIG_FOREIGN),
         debug: has(CONFIG_DEBUG),
-        node_ipv4: address(held.node_v4),
-        node_ipv6: address(held.node_v6),
-        overlay: held.overlay,
-        vni: held.vni,
-        abi: held.abi,
+        node_ipv4: address(config.node_v4),
+        node_ipv6: address(config.node_v6),
+        overlay: config.overlay,
+        vni: config.vni,
+        abi: config.abi,
     })
 }

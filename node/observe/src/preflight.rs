@@ -65,12 +65,12 @@ impl Preflight {
         let kernel = read("/proc/sys/kernel/osrelease").trim().to_owned();
         let kube_proxy = ask("/configz").and_then(|it| KubeProxy::decode(&it, &ask("/metrics").unwrap_or_default()));
         let mut report = Self { kernel, frontends: frontends.len(), kube_proxy, ..Self::default() };
-        report.judge_kube_proxy(has_kube_proxy_rules(true)? || has_kube_proxy_rules(false)?, Self::has_legacy_nat());
+        report.check_kube_proxy(has_kube_proxy_rules(true)? || has_kube_proxy_rules(false)?, Self::has_legacy_nat());
 
         if let Some(message) = Self::stray_node_port(datapath)? {
             report.errors.push(finding("NodePortRange", &message));
         }
-        if datapath.inspect().keys(skep_abi::LINKS.name)?.is_empty() {
+        if datapath.inspect().keys(skep_abi::INTERFACES.name)?.is_empty() {
             report
                 .errors
                 .push(finding("NoInterface", "node ports would be closed: name an interface with --interface"));
@@ -99,7 +99,7 @@ impl Preflight {
     }
 
     /// The messages of the errors, or of the failure to look for them. Blocks.
-    pub fn unfit(datapath: &Datapath) -> Vec<String> {
+    pub fn error_messages(datapath: &Datapath) -> Vec<String> {
         match Self::observe(datapath) {
             Ok(report) => report.into_iter().flat_map(|it| it.errors).map(|(_, message)| message).collect(),
             Err(error) => vec![error.to_string()],
@@ -107,7 +107,7 @@ impl Preflight {
     }
 
     /// `has_rules` is whether nftables has kube-proxy's rules.
-    fn judge_kube_proxy(&mut self, has_rules: bool, has_legacy_nat: bool) {
+    fn check_kube_proxy(&mut self, has_rules: bool, has_legacy_nat: bool) {
         let Some(proxy) = &self.kube_proxy else {
             let message = "kube-proxy does not answer at 127.0.0.1:10249, so its settings are unknown; Skep cannot take over from IPVS or iptables-legacy";
             return self.warnings.extend((has_rules || has_legacy_nat).then(|| finding("KubeProxyUnknown", message)));
@@ -203,7 +203,7 @@ mod tests {
         ] {
             let kube_proxy = KubeProxy::decode(&format!(r#"{{"kubeproxy.config.k8s.io": {config}}}"#), "");
             let mut report = Preflight { kube_proxy, ..Preflight::default() };
-            report.judge_kube_proxy(has_rules, true);
+            report.check_kube_proxy(has_rules, true);
             let reasons =
                 [report.errors, report.warnings].map(|all| all.into_iter().map(|it| it.0).collect::<String>());
             assert_eq!(reasons.join("/"), expected, "{config}");

@@ -42,12 +42,12 @@ pub fn drops(status: v1::Status) -> Vec<v1::Counter> {
 }
 
 /// Endpoints. Names of interfaces are from the caller's network namespace, and are left out if
-/// `links` is false.
+/// `with_ifnames` is false.
 ///
 /// # Errors
 /// A map cannot be read.
-pub fn endpoints(kernel: &Inspector, links: bool) -> Result<Vec<v1::Endpoint>, Error> {
-    Ok(kernel.endpoints()?.into_iter().map(|row| endpoint(row, links)).collect())
+pub fn endpoints(kernel: &Inspector, with_ifnames: bool) -> Result<Vec<v1::Endpoint>, Error> {
+    Ok(kernel.endpoints()?.into_iter().map(|row| endpoint(row, with_ifnames)).collect())
 }
 
 /// The rules of policies, for each subject, peer and block of ports.
@@ -127,16 +127,16 @@ pub fn maps(kernel: &Inspector) -> Result<Vec<v1::Map>, Error> {
     Ok(kernel.maps()?.into_iter().map(map).collect())
 }
 
-/// The attached programs; `links` as for [`endpoints`].
+/// The attached programs; `with_ifnames` as for [`endpoints`].
 ///
 /// # Errors
 /// A pin cannot be read.
-pub fn programs(kernel: &Inspector, links: bool) -> Result<Vec<v1::Program>, Error> {
-    Ok(program_rows(kernel.programs()?, links))
+pub fn programs(kernel: &Inspector, with_ifnames: bool) -> Result<Vec<v1::Program>, Error> {
+    Ok(program_rows(kernel.programs()?, with_ifnames))
 }
 
-pub(crate) fn program_rows(rows: Vec<ProgramRow>, links: bool) -> Vec<v1::Program> {
-    rows.into_iter().map(|row| program(row, links)).collect()
+pub(crate) fn program_rows(rows: Vec<ProgramRow>, with_ifnames: bool) -> Vec<v1::Program> {
+    rows.into_iter().map(|row| program(row, with_ifnames)).collect()
 }
 
 /// Counters and sizes. Fields that only the daemon knows are empty.
@@ -226,13 +226,13 @@ fn backend(row: BackendRow, open: Option<&OpenConnections>, has_range: bool) -> 
     }
 }
 
-fn endpoint(row: EndpointRow, links: bool) -> v1::Endpoint {
+fn endpoint(row: EndpointRow, with_ifnames: bool) -> v1::Endpoint {
     v1::Endpoint {
         address: row.address.to_string(),
         pod: row.pod,
         id: row.id,
         ifindex: row.ifindex,
-        link: if links { link_name(row.ifindex).unwrap_or_default() } else { String::new() },
+        interface: if with_ifnames { interface_name(row.ifindex).unwrap_or_default() } else { String::new() },
         host_mac: mac(row.host_mac),
         pod_mac: mac(row.pod_mac),
         translation: row.translation.to_string(),
@@ -267,11 +267,11 @@ fn map(row: MapRow) -> v1::Map {
     }
 }
 
-fn program(row: ProgramRow, links: bool) -> v1::Program {
+fn program(row: ProgramRow, with_ifnames: bool) -> v1::Program {
     let (kind, _) = row.attach.split_once(' ').unwrap_or((&row.attach, ""));
     v1::Program {
         kind: kind.to_owned(),
-        attached: attached(&row, links),
+        attached: attached(&row, with_ifnames),
         name: row.name,
         id: row.id,
         verified_instructions: row.verified_insns,
@@ -281,16 +281,18 @@ fn program(row: ProgramRow, links: bool) -> v1::Program {
     }
 }
 
-fn attached(row: &ProgramRow, links: bool) -> String {
+fn attached(row: &ProgramRow, with_ifnames: bool) -> String {
     let place = match (row.ifindex, row.cgroup_id) {
-        (Some(index), _) => link_name(index).filter(|_| links).unwrap_or_else(|| format!("ifindex {index}")),
+        (Some(index), _) => {
+            interface_name(index).filter(|_| with_ifnames).unwrap_or_else(|| format!("ifindex {index}"))
+        }
         (None, Some(id)) => cgroup_path(id).unwrap_or_else(|| format!("cgroup {id}")),
         (None, None) => String::new(),
     };
     format!("{} {place}", row.attach).trim_end().to_owned()
 }
 
-pub(crate) fn link_name(index: u32) -> Option<String> {
+pub(crate) fn interface_name(index: u32) -> Option<String> {
     nix::net::if_::if_indextoname(index).ok().and_then(|name| name.into_string().ok())
 }
 
@@ -300,7 +302,7 @@ fn cgroup_path(id: u64) -> Option<String> {
     let roots = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(PathBuf::from);
     let root = roots.into_iter().find(|root| root.join("cgroup.procs").exists())?;
     let below = std::fs::read_dir(&root).ok()?.flatten().map(|entry| entry.path());
-    let found = below.into_iter().find(|path| path.metadata().is_ok_and(|held| held.ino() == id))?;
+    let found = below.into_iter().find(|path| path.metadata().is_ok_and(|it| it.ino() == id))?;
     Some(format!("/{}", found.strip_prefix(&root).ok()?.display()))
 }
 

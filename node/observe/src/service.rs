@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use skep_bpf::{Datapath, DebugLines, Error, Inspector, OpenConnections, Surroundings};
+use skep_bpf::{Datapath, DebugLines, Error, ExplainContext, Inspector, OpenConnections};
 use skep_cni::{Network, WireGuard};
 use skep_netmodel::sleep::Activity;
 use skep_netmodel::{ObjectName, Observed};
@@ -193,8 +193,8 @@ impl InspectService {
             return Err(Status::unimplemented("this daemon does not manage the pod network: see `ip route list`"));
         };
         let network = network.upgrade().ok_or_else(|| Status::unavailable("the node is stopping"))?;
-        let held = network.routes().await.map_err(|error| Status::internal(format!("list routes: {error}")))?;
-        self.read(|kernel| read::routes(kernel, held)).await
+        let current = network.routes().await.map_err(|error| Status::internal(format!("list routes: {error}")))?;
+        self.read(|kernel| read::routes(kernel, current)).await
     }
 
     async fn traffic(&self, query: Query) -> Result<Vec<TrafficRow>, Status> {
@@ -289,7 +289,7 @@ impl InspectService {
             table: one.table.to_owned(),
             key: one.key,
             desired: one.desired,
-            held: one.held,
+            actual: one.actual,
         });
         Ok(differences.collect())
     }
@@ -355,7 +355,7 @@ impl InspectService {
     /// Explains what would happen to a connection.
     async fn explain(&self, request: v1::ExplainRequest) -> Result<v1::Explanation, Status> {
         let (datapath, verifiers) = (self.datapath()?, self.verifiers.clone());
-        let mut around = Surroundings::default();
+        let mut around = ExplainContext::default();
         if let Some(network) = self.network.as_ref().and_then(Weak::upgrade) {
             let pods = network.attachments().await.into_iter();
             let addresses =

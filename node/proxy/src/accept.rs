@@ -108,7 +108,7 @@ async fn start(mut stream: Socket, connection: &mut Connection, has_tls: bool) -
         certificate.or_else(|| open.compiled.part.frontend.has_self_signed.then(|| SELF_SIGNED.clone())?);
     let config = frontend.config(certificate, matched.is_none());
     let stream = Box::new(StartHandshake::from_parts(accepted, stream).into_stream(config).await?);
-    connection.client_certificate = frontend.judge(stream.get_ref().1.peer_certificates());
+    connection.client_certificate = frontend.verify_client(stream.get_ref().1.peer_certificates());
     if !frontend.serves(connection.client_certificate.as_ref()) {
         return Err(io::Error::other("the client's certificate is no longer valid"));
     }

@@ -112,12 +112,12 @@ users:{SHA}W8r/fyL/UzygmbNAjq2HbA67qac=";
         auth.add_users(USERS).unwrap();
         let value = format!("Basic {}", BASE64_STANDARD.encode("users:open sesame"));
         let headers = HeaderMap::from_iter([(AUTHORIZATION, value.try_into().unwrap())]);
-        let held = HASHING.acquire("a").await.unwrap();
+        let permit = HASHING.acquire("a").await.unwrap();
         let mut waiting = std::pin::pin!(check(&auth, "a", &busy, &headers));
         assert!(futures::poll!(&mut waiting).is_pending());
         assert!(check(&auth, "b", &other, &headers).await.is_ok());
         assert!(futures::poll!(&mut waiting).is_pending());
-        drop(held);
+        drop(permit);
         assert!(waiting.await.is_ok());
     }
 

@@ -45,9 +45,9 @@ pub(crate) struct Former {
 /// `dir` cannot be read.
 pub fn stop(dir: &Path) -> io::Result<()> {
     let running = connect(dir)?;
-    let formers = running.formers();
+    let processes = running.processes();
     running.drain();
-    for former in formers {
+    for former in processes {
         former.ensure_draining();
         former.supervise();
     }
@@ -110,7 +110,7 @@ impl Predecessors {
     }
 
     /// Their processes, except those in other PID namespaces.
-    pub(crate) fn formers(&self) -> Vec<Former> {
+    pub(crate) fn processes(&self) -> Vec<Former> {
         let former =
             |(path, stream): &(PathBuf, _)| Some(Former { path: path.clone(), process: Peer::of(stream).ok()? });
         self.0.iter().filter_map(former).collect()

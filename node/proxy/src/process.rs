@@ -33,7 +33,7 @@ pub struct Process {
     input: BufWriter<ChildStdin>,
     output: FramedRead<ChildStdout, LinesCodec>,
     /// Until the first [`Process::sync`].
-    formers: Option<Vec<Former>>,
+    processes: Option<Vec<Former>>,
 }
 
 /// Whether the binary was started by [`Process::start`], and must call
@@ -50,14 +50,14 @@ impl Process {
     /// # Errors
     /// The process cannot be started.
     pub async fn start(options: &Options) -> io::Result<Self> {
-        let formers = Some(handover::connect(&options.dir)?.formers());
+        let processes = Some(handover::connect(&options.dir)?.processes());
         let mut command = skep_handover::own_binary(NAME);
         // Libraries warn about what any client can send.
         let filter = format!("opentelemetry=warn,skep=warn,skep_proxy={}", LevelFilter::current());
         command.env(LOG_FILTER, filter);
         let (child, input, output) = skep_handover::spawn(NAME, command)?;
         let output = FramedRead::new(output, LinesCodec::new_with_max_length(RESPONSE_BYTES_MAX));
-        let mut process = Self { child, input: BufWriter::new(input), output, formers };
+        let mut process = Self { child, input: BufWriter::new(input), output, processes };
         process.send(options).await?;
         Ok(process)
     }
@@ -92,10 +92,10 @@ impl Process {
     /// # Errors
     /// The proxy has exited, or hangs.
     pub async fn sync(&mut self, former: Report) -> io::Result<Synced> {
-        let Some(formers) = self.formers.take() else { return self.call(&Message::Sync(former)).await };
+        let Some(processes) = self.processes.take() else { return self.call(&Message::Sync(former)).await };
         let failed: Vec<PathBuf> = self.call(&Message::Take).await?;
         let (hung, replaced): (Vec<_>, _) =
-            formers.into_iter().partition(|it| failed.contains(&it.path) && it.listens());
+            processes.into_iter().partition(|it| failed.contains(&it.path) && it.listens());
         tokio::task::spawn_blocking(move || hung.iter().for_each(Former::kill)).await?;
         let synced = self.call(&Message::Sync(former)).await?;
         replaced.into_iter().for_each(Former::supervise);

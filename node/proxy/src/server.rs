@@ -144,8 +144,8 @@ impl Server {
     }
 
     fn insert(&mut self, name: String, part: Part) -> Option<SetAside> {
-        let held = self.proxy.routes.lock().get(&name).cloned();
-        let route = held.unwrap_or_else(|| {
+        let current = self.proxy.routes.lock().get(&name).cloned();
+        let route = current.unwrap_or_else(|| {
             let slot = self.namespaces.entry(part.namespace().to_owned()).or_default();
             let namespace = slot.upgrade().unwrap_or_default();
             *slot = Arc::downgrade(&namespace);

@@ -85,9 +85,9 @@ impl Sockets {
             if self.open.contains_key(&key) {
                 continue;
             }
-            let held = former.get(&socket.to_string()).into_iter().flatten().find(|held| held.ip() == ip);
-            let held = held.filter(|held| PROXY_PORTS.contains(&held.port()));
-            let tcp = adopted.remove(&key).or_else(|| listen(*held?).ok());
+            let previous = former.get(&socket.to_string()).into_iter().flatten().find(|it| it.ip() == ip);
+            let previous = previous.filter(|it| PROXY_PORTS.contains(&it.port()));
+            let tcp = adopted.remove(&key).or_else(|| listen(*previous?).ok());
             let tcp = tcp.map_or_else(|| listen_anew(ip, &mut self.turn, &mut taken), Ok);
             match tcp.and_then(|tcp| Open::new(self.proxy, socket, tcp)) {
                 Ok(open) => drop(self.open.insert(key, open)),

@@ -82,7 +82,7 @@ struct Stored {
     spools: &'static Spools,
     accounts: [Account; 2],
     file: Option<File>,
-    held: Amount,
+    reserved: Amount,
 }
 
 /// Why a spool takes no more.
@@ -148,7 +148,7 @@ impl Spool {
     ) -> BoxFuture<'static, Result<T, E>> {
         let (spools, namespace) = (self.spools, Arc::clone(&self.namespace));
         let accounts = [Account::Namespace(Arc::clone(&namespace)), Account::Client(self.client)];
-        let empty = || Stored { spools, accounts, file: None, held: [0; 2] };
+        let empty = || Stored { spools, accounts, file: None, reserved: [0; 2] };
         let stored = Arc::clone(self.stored.get_or_insert_with(|| Arc::new(Mutex::new(empty()))));
         // A task, because a future that its connection stops polling would keep its permit.
         let task = tokio::spawn(async move {
@@ -177,7 +177,7 @@ impl Stored {
     fn write(&mut self, bytes: &[u8], offset: u64, is_optional: bool) -> Result<(), Full> {
         let disk = rustix::fs::statvfs(BODY_DIR).map_err(io::Error::from)?;
         let [used, free] = [disk.f_blocks.saturating_sub(disk.f_bfree), disk.f_bavail].map(|it| it * disk.f_frsize);
-        let more = [bytes.len() as u64, u64::from(self.held[1] == 0)];
+        let more = [bytes.len() as u64, u64::from(self.reserved[1] == 0)];
         {
             let mut usage = self.spools.usage.lock();
             let max = [room(used + free, free + usage.total[0]), self.spools.files_max];
@@ -185,7 +185,7 @@ impl Stored {
                 return Err(if offset + more[0] > max[0] / CLIENT_DIVISOR { Full::Size } else { Full::Budget });
             }
         }
-        self.held = [0, 1].map(|it| self.held[it] + more[it]);
+        self.reserved = [0, 1].map(|it| self.reserved[it] + more[it]);
         let file = self.file.take().map_or_else(|| tempfile::tempfile_in(BODY_DIR), Ok)?;
         Ok(self.file.insert(file).write_all_at(bytes, offset)?)
     }
@@ -194,7 +194,7 @@ impl Stored {
 impl Drop for Stored {
     fn drop(&mut self) {
         self.file = None;
-        self.spools.usage.lock().release(&self.accounts, self.held);
+        self.spools.usage.lock().release(&self.accounts, self.reserved);
     }
 }
 
@@ -220,8 +220,8 @@ impl Usage {
         fits
     }
 
-    fn release(&mut self, accounts: &[Account; 2], held: Amount) {
-        self.change(accounts, |amount| [0, 1].map(|it| amount[it] - held[it]));
+    fn release(&mut self, accounts: &[Account; 2], reserved: Amount) {
+        self.change(accounts, |amount| [0, 1].map(|it| amount[it] - reserved[it]));
     }
 
     fn change(&mut self, accounts: &[Account; 2], change: impl Fn(Amount) -> Amount) {

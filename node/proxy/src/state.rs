@@ -174,8 +174,8 @@ impl Count {
     }
 
     pub(crate) fn take(self: &Arc<Self>, max: usize) -> Option<Counted> {
-        let (held, counted) = (self.0.fetch_add(1, Ordering::Relaxed), Counted(Arc::clone(self)));
-        (held < max).then_some(counted)
+        let (previous, counted) = (self.0.fetch_add(1, Ordering::Relaxed), Counted(Arc::clone(self)));
+        (previous < max).then_some(counted)
     }
 }
 

@@ -133,7 +133,7 @@ impl Frontend {
     }
 
     /// Validates the chain of a client that has finished its handshake.
-    pub(crate) fn judge(&self, chain: Option<&[CertificateDer<'_>]>) -> Option<ClientCertificate> {
+    pub(crate) fn verify_client(&self, chain: Option<&[CertificateDer<'_>]>) -> Option<ClientCertificate> {
         let (validation, verifier) = self.validation.as_ref()?;
         let (verdict, subject) = match chain.and_then(<[_]>::split_first) {
             None => ("NONE", None),

@@ -10,7 +10,7 @@ use crate::Plan;
 #[derive(Debug, Default)]
 pub(crate) struct Addresses {
     frontends: HashMap<SvcKey, u32>,
-    held: HashSet<SvcKey>,
+    written: HashSet<SvcKey>,
     /// Addresses that changed since the last plan.
     touched: Vec<SvcKey>,
 }
@@ -18,7 +18,7 @@ pub(crate) struct Addresses {
 impl Addresses {
     /// Adopts an entry of the kernel.
     pub(crate) fn adopt(&mut self, key: SvcKey) {
-        self.held.insert(key);
+        self.written.insert(key);
     }
 
     /// A service port was added at an address.
@@ -40,15 +40,15 @@ impl Addresses {
 
     /// The next plan checks all addresses.
     pub(crate) fn touch_all(&mut self) {
-        self.touched.extend(self.frontends.keys().chain(&self.held));
+        self.touched.extend(self.frontends.keys().chain(&self.written));
     }
 
     pub(crate) fn has(&self, key: &SvcKey) -> bool {
-        self.held.contains(key)
+        self.written.contains(key)
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.held.len()
+        self.written.len()
     }
 
     /// Plans the changes since the last call.
@@ -56,10 +56,10 @@ impl Addresses {
         self.touched.sort_unstable();
         for key in std::mem::take(&mut self.touched) {
             if self.frontends.contains_key(&key) {
-                if self.held.insert(key) {
+                if self.written.insert(key) {
                     plan.frontends.push((key, Svc { flags: SVC_ADDRESS, ..Svc::default() }));
                 }
-            } else if self.held.remove(&key) {
+            } else if self.written.remove(&key) {
                 plan.removed_frontends.push(key);
             }
         }

@@ -8,7 +8,9 @@ use skep_abi::{
     SVC_ROUND_ROBIN, SVC_SLEEPS, SVC_SOURCE_HASH, Svc,
 };
 use skep_netmodel::sleep::Phase;
-use skep_netmodel::{Algorithm, BackendState, BackendTier, Ejection, maglev_table, turns, turns_size};
+use skep_netmodel::{
+    Algorithm, BackendState, BackendTier, Ejection, maglev_table, round_robin_size, weighted_round_robin,
+};
 
 const ALGORITHMS: [(Algorithm, u32); 4] = [
     (Algorithm::Maglev, SVC_MAGLEV),
@@ -74,7 +76,7 @@ pub(crate) fn table_of(rows: &[Backend], slots: u32, is_hashed: bool) -> Vec<Mag
         active.map(|row| (decode_row(row).end(), row.weight)).unzip();
     let table = match is_hashed {
         true => maglev_table(&backends, &weights, slots),
-        false => turns(&weights).take(slots as usize).collect(),
+        false => weighted_round_robin(&weights).take(slots as usize).collect(),
     };
     table_rows(&table)
 }
@@ -88,7 +90,7 @@ pub(crate) fn has_shares(rows: &[Backend], table: &[MaglevRow], slots: u32) -> b
         let Some((count, _)) = shares.get_mut(usize::from(slot)) else { return false };
         *count += 1;
     }
-    let may_round = slots >= turns_size(shares.len()) / 2;
+    let may_round = slots >= round_robin_size(shares.len()) / 2;
     // No backend's slots are rounded up less than those of this one.
     let least = shares.iter().copied().min_by(|a, b| (a.0 * b.1).cmp(&(b.0 * a.1)));
     let Some((given @ 1.., per @ 1..)) = least else { return false };

@@ -108,20 +108,20 @@ impl PolicyPlan {
         plan
     }
 
-    /// The changes from `held` to `state`.
-    pub fn of_state(state: &PolicyState, held: &PolicyDump) -> Self {
+    /// The changes from `dump` to `state`.
+    pub fn of_state(state: &PolicyState, dump: &PolicyDump) -> Self {
         let wanted = encode(state);
-        let mut plan = Self { node: (wanted.node != held.node).then_some(wanted.node), ..Self::default() };
-        (plan.names, plan.removed_names) = diff(&wanted.names, &held.names);
-        (plan.rows, plan.removed_rows) = diff(&wanted.rows, &held.rows);
-        (plan.blocks, plan.removed_blocks) = diff(&wanted.blocks, &held.blocks);
-        (plan.domains, plan.removed_domains) = diff(&wanted.domains, &held.domains);
-        let (peers, removed) = diff(&wanted.peers, &held.peers);
+        let mut plan = Self { node: (wanted.node != dump.node).then_some(wanted.node), ..Self::default() };
+        (plan.names, plan.removed_names) = diff(&wanted.names, &dump.names);
+        (plan.rows, plan.removed_rows) = diff(&wanted.rows, &dump.rows);
+        (plan.blocks, plan.removed_blocks) = diff(&wanted.blocks, &dump.blocks);
+        (plan.domains, plan.removed_domains) = diff(&wanted.domains, &dump.domains);
+        let (peers, removed) = diff(&wanted.peers, &dump.peers);
         let peer = |(address, (identity, namespace))| (address, Peer { identity, namespace });
         (plan.peers, plan.removed_peers) = (peers.into_iter().map(peer).collect(), removed);
         // Endpoints may exist before they have flags. Endpoints that policy does not know are not
         // removed here.
-        plan.endpoints = diff(&wanted.endpoints, &held.endpoints).0;
+        plan.endpoints = diff(&wanted.endpoints, &dump.endpoints).0;
         plan
     }
 
@@ -180,9 +180,9 @@ pub fn encode(state: &PolicyState) -> PolicyDump {
 
 type Diff<K, V> = (Vec<(K, V)>, Vec<K>);
 
-fn diff<K: Ord + Clone, V: PartialEq + Clone>(wanted: &BTreeMap<K, V>, held: &BTreeMap<K, V>) -> Diff<K, V> {
-    let write = wanted.iter().filter(|(key, value)| held.get(*key) != Some(*value));
-    let remove = held.keys().filter(|key| !wanted.contains_key(*key));
+fn diff<K: Ord + Clone, V: PartialEq + Clone>(wanted: &BTreeMap<K, V>, current: &BTreeMap<K, V>) -> Diff<K, V> {
+    let write = wanted.iter().filter(|(key, value)| current.get(*key) != Some(*value));
+    let remove = current.keys().filter(|key| !wanted.contains_key(*key));
     (write.map(|(key, value)| (key.clone(), value.clone())).collect(), remove.cloned().collect())
 }
 

@@ -64,14 +64,14 @@ pub struct Difference {
     /// The desired value; empty if the element should not exist.
     pub desired: String,
     /// The actual value; empty if the element does not exist.
-    pub held: String,
+    pub actual: String,
 }
 
 impl Difference {
     /// For a table whose desired content is not known yet.
     pub fn unknown(table: &'static str) -> Self {
         let (key, desired) = ("all".to_owned(), "not all objects are known yet".to_owned());
-        Self { table, key, desired, held: "previous state".to_owned() }
+        Self { table, key, desired, actual: "previous state".to_owned() }
     }
 }
 
@@ -185,50 +185,50 @@ pub(crate) fn block_text(block: &BlockPrefix) -> String {
 }
 
 /// All differences between a state and the tables.
-pub fn verify_policy(state: &skep_netmodel::PolicyState, held: &PolicyDump) -> Vec<Difference> {
+pub fn verify_policy(state: &skep_netmodel::PolicyState, actual: &PolicyDump) -> Vec<Difference> {
     let wanted = encode(state);
-    let mut names = held.names.clone();
+    let mut names = actual.names.clone();
     names.extend(wanted.names.clone());
     let row = |key: &PolicyPrefix, row: &PolicyRow| {
         let one = decode_rule(key, row.decider(), &names);
         (format!("{} {} {} {}", one.subject, one.direction, one.peer, one.ports), row.show())
     };
     let mut found = Vec::new();
-    compare("POLICY", &wanted.rows, &held.rows, row, &mut found);
+    compare("POLICY", &wanted.rows, &actual.rows, row, &mut found);
     let peer = |address: &Ip, ids: &(u32, u32)| {
         (address.to_string(), format!("{} in {}", text(&names, ids.0), text(&names, ids.1)))
     };
-    compare("IDENTITIES", &wanted.peers, &held.peers, peer, &mut found);
+    compare("IDENTITIES", &wanted.peers, &actual.peers, peer, &mut found);
     let block = |block: &BlockPrefix, id: &u32| (block_text(block), text(&names, *id));
-    compare("BLOCKS", &wanted.blocks, &held.blocks, block, &mut found);
+    compare("BLOCKS", &wanted.blocks, &actual.blocks, block, &mut found);
     let endpoint =
         |address: &IpAddr, flags: &u32| (address.to_string(), format!("enforced {}", decode_enforcement(*flags)));
     let node = |(): &(), flags: &u32| ("node policy".to_owned(), decode_enforcement(*flags).to_string());
-    compare("CONFIG", &[((), wanted.node)].into(), &[((), held.node)].into(), node, &mut found);
-    compare("ENDPOINTS", &wanted.endpoints, &held.endpoints, endpoint, &mut found);
-    compare("DOMAINS", &wanted.domains, &held.domains, |pattern, id| (pattern.clone(), id.to_string()), &mut found);
-    compare("NAMES", &wanted.names, &held.names, |id, name| (id.to_string(), name.clone()), &mut found);
+    compare("CONFIG", &[((), wanted.node)].into(), &[((), actual.node)].into(), node, &mut found);
+    compare("ENDPOINTS", &wanted.endpoints, &actual.endpoints, endpoint, &mut found);
+    compare("DOMAINS", &wanted.domains, &actual.domains, |pattern, id| (pattern.clone(), id.to_string()), &mut found);
+    compare("NAMES", &wanted.names, &actual.names, |id, name| (id.to_string(), name.clone()), &mut found);
     found
 }
 
 fn compare<K: Ord, V: PartialEq>(
     table: &'static str,
     wanted: &BTreeMap<K, V>,
-    held: &BTreeMap<K, V>,
+    actual: &BTreeMap<K, V>,
     show: impl Fn(&K, &V) -> (String, String),
     found: &mut Vec<Difference>,
 ) {
     for (key, value) in wanted {
-        let holds = held.get(key);
+        let holds = actual.get(key);
         if holds != Some(value) {
             let (text, desired) = show(key, value);
-            let held = holds.map(|holds| show(key, holds).1).unwrap_or_default();
-            found.push(Difference { table, key: text, desired, held });
+            let actual = holds.map(|holds| show(key, holds).1).unwrap_or_default();
+            found.push(Difference { table, key: text, desired, actual });
         }
     }
-    for (key, value) in held.iter().filter(|(key, _)| !wanted.contains_key(*key)) {
+    for (key, value) in actual.iter().filter(|(key, _)| !wanted.contains_key(*key)) {
         let (text, holds) = show(key, value);
-        found.push(Difference { table, key: text, desired: String::new(), held: holds });
+        found.push(Difference { table, key: text, desired: String::new(), actual: holds });
     }
 }
 
@@ -273,15 +273,15 @@ mod tests {
 
     #[test]
     fn differences_are_found_and_a_plan_fixes_them() {
-        let (state, mut held) = (state(), encode(&state()));
-        assert_eq!(verify_policy(&state, &held), []);
-        let (gone, _) = held.rows.pop_last().unwrap();
-        held.rows.insert(PolicyPrefix { bits: 72, ..gone }, PolicyRow::default());
-        held.endpoints.insert([10, 42, 0, 2].into(), 0);
-        let found = verify_policy(&state, &held);
+        let (state, mut actual) = (state(), encode(&state()));
+        assert_eq!(verify_policy(&state, &actual), []);
+        let (gone, _) = actual.rows.pop_last().unwrap();
+        actual.rows.insert(PolicyPrefix { bits: 72, ..gone }, PolicyRow::default());
+        actual.endpoints.insert([10, 42, 0, 2].into(), 0);
+        let found = verify_policy(&state, &actual);
         assert_eq!(found.len(), 3, "{found:?}");
         assert_eq!((found[2].table, found[2].desired.as_str()), ("ENDPOINTS", "enforced both"));
-        let plan = PolicyPlan::of_state(&state, &held);
+        let plan = PolicyPlan::of_state(&state, &actual);
         assert_eq!((plan.rows.len(), plan.removed_rows.len(), plan.endpoints.len(), plan.ops()), (1, 1, 1, 3));
     }
 }

@@ -76,9 +76,9 @@ pub(crate) fn verify(specs: &[&ServiceSpec], dump: &Dump) -> Vec<Difference> {
         let name = names.get(&target.service).unwrap_or(&"?");
         texts.entry(*key).or_default().1 = format!("{name} to port {}", target.port);
     }
-    let differing = texts.into_iter().filter(|(_, (desired, held))| desired != held);
+    let differing = texts.into_iter().filter(|(_, (desired, it))| desired != it);
     differing
-        .map(|(key, (desired, held))| Difference { table: PORT_RANGES.name, key: key.show(), desired, held })
+        .map(|(key, (desired, actual))| Difference { table: PORT_RANGES.name, key: key.show(), desired, actual })
         .collect()
 }
 

@@ -174,7 +174,7 @@ mod tests {
         fn agrees_with_an_array_of_rows(steps in prop::collection::vec((0u8..4, 0u32..12, any::<prop::sample::Index>()), 0..120)) {
             let mut ranges = Ranges::new(64);
             let mut taken = [false; 64];
-            let mut held: Vec<Range> = Vec::new();
+            let mut current: Vec<Range> = Vec::new();
             let mut retired: Vec<Range> = Vec::new();
             for (what, len, which) in steps {
                 match what {
@@ -184,14 +184,14 @@ mod tests {
                                 prop_assert!(!*row);
                                 *row = true;
                             }
-                            held.push(range);
+                            current.push(range);
                         } else if len > 0 {
                             let longest = taken.split(|&row| row).map(<[bool]>::len).max().unwrap_or(0);
                             prop_assert!(longest < len as usize);
                         }
                     }
-                    2 if !held.is_empty() => {
-                        let range = held.swap_remove(which.index(held.len()));
+                    2 if !current.is_empty() => {
+                        let range = current.swap_remove(which.index(current.len()));
                         ranges.retire(range);
                         retired.push(range);
                     }

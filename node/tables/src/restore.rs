@@ -97,10 +97,10 @@ impl Tables {
             sources.entry(source.key.service).or_default().insert(*source);
         }
         for (&id, frontends) in &by_id {
-            let mut held = tables.adopt(id, frontends, dump, &mut reserved);
-            held.sources = sources.remove(&id).unwrap_or_default();
+            let mut entry = tables.adopt(id, frontends, dump, &mut reserved);
+            entry.sources = sources.remove(&id).unwrap_or_default();
             let name = names.remove(&id).unwrap_or_else(|| unnamed(id));
-            tables.services.insert(name, held);
+            tables.services.insert(name, entry);
         }
         let last = by_id.last_key_value().map_or(0, |(&id, _)| id);
         let free = (1..=last).filter(|id| !by_id.contains_key(id)).collect();

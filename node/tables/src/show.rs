@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use serde::Serialize;
 use skep_abi::{
     Affinity, AffinityKey, Announced, AnnouncedKey, BLOCK_OF_CLUSTER, Backend, BackendKey, Be16, BlockPrefix, CT_REPLY,
-    Config, CtEntry, CtRow, Egress, Endpoint, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, Name, NameKey, Origin,
-    Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PolicyRule, PrefixKey, Remote, Resolved, ResolvedKey,
+    Config, CtEntry, CtRow, Egress, Endpoint, FragmentKey, FragmentPorts, Interface, Ip, MaglevRow, Name, NameKey,
+    Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PolicyRule, PrefixKey, Remote, Resolved, ResolvedKey,
     RouteKey, RoutePrefix, SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, Source, SourcePrefix, Svc, SvcKey, TrafficBytes,
     TrafficKey, Tuple, UdpOriginKey, Versioned,
 };
@@ -235,7 +235,7 @@ impl Show for Egress {
     }
 }
 
-impl Show for Link {
+impl Show for Interface {
     fn show(&self) -> String {
         format!("{} {}{}", self.v4, self.v6, if self.is_secondary == 0 { "" } else { " (secondary)" })
     }

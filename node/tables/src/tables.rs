@@ -115,7 +115,7 @@ impl Tables {
 
     /// The service ports by name, with their ids.
     pub fn services(&self) -> impl Iterator<Item = (&str, u32)> {
-        self.services.iter().map(|(name, held)| (name.as_str(), held.id))
+        self.services.iter().map(|(name, it)| (name.as_str(), it.id))
     }
 
     /// Plans changes. From here on, the state includes them.
@@ -184,13 +184,13 @@ impl Tables {
         let mut orphans = Vec::new();
         for name in removed {
             self.end_edits(&name);
-            let Some(held) = self.services.remove(&name) else { continue };
-            self.retire(&held, &mut plan);
-            let reset = held.frontends.iter().any(|(_, frontend)| frontend.flags & SVC_RESET != 0);
-            plan.removed_backends.extend(removed_backends(&held, &[], reset));
-            plan.removed_sources.extend(held.sources);
-            orphans.extend(held.frontends.iter().map(|(key, _)| (*key, held.id)));
-            plan.removed_names.push(held.id);
+            let Some(entry) = self.services.remove(&name) else { continue };
+            self.retire(&entry, &mut plan);
+            let reset = entry.frontends.iter().any(|(_, frontend)| frontend.flags & SVC_RESET != 0);
+            plan.removed_backends.extend(removed_backends(&entry, &[], reset));
+            plan.removed_sources.extend(entry.sources);
+            orphans.extend(entry.frontends.iter().map(|(key, _)| (*key, entry.id)));
+            plan.removed_names.push(entry.id);
         }
         self.port_ranges.plan_changes(wanted.iter().map(|want| (want.id, want.spec)), &mut plan);
         for want in wanted {
@@ -225,12 +225,12 @@ impl Tables {
             new_frontends.extend(whole.filter(|key| !self.addresses.has(key)));
             new_sources += spec.sources.len();
             self.end_edits(&name);
-            let held = self.services.get(&name);
-            let id = held.map_or_else(|| self.ids.allocate(), |held| held.id);
+            let current = self.services.get(&name);
+            let id = current.map_or_else(|| self.ids.allocate(), |it| it.id);
             let rows = encode_rows(spec, id);
             let (slots, is_hashed) = (spec.slots().max().unwrap_or(0), spec.options.algorithm.is_hashed());
-            if let Some(ServiceEntry { range, maglev, .. }) = held
-                .filter(|held| held.rows == rows && held.slots == slots && (slots == 0 || held.is_hashed == is_hashed))
+            if let Some(ServiceEntry { range, maglev, .. }) =
+                current.filter(|it| it.rows == rows && it.slots == slots && (slots == 0 || it.is_hashed == is_hashed))
             {
                 wanted.push(Allocated { spec, name, id, rows, range: *range, maglev: *maglev, slots, fresh: false });
                 continue;
@@ -351,8 +351,8 @@ impl Tables {
         }
     }
 
-    fn retire(&mut self, held: &ServiceEntry, plan: &mut Plan) {
-        for (range, maglev) in held.older.iter().copied().chain([(held.range, held.maglev)]) {
+    fn retire(&mut self, entry: &ServiceEntry, plan: &mut Plan) {
+        for (range, maglev) in entry.older.iter().copied().chain([(entry.range, entry.maglev)]) {
             self.maglevs.retire(maglev);
             self.ranges.retire(range);
             plan.retired.extend((range.len > 0).then_some(range));

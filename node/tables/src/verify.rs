@@ -17,7 +17,7 @@ const WHOLE: &str = "rejects unknown ports";
 const OWN: &str = "the node's own";
 
 /// All addresses of services whose backends differ.
-pub fn verify_services<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, held: &Dump) -> Vec<Difference> {
+pub fn verify_services<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, actual: &Dump) -> Vec<Difference> {
     let mut wanted: BTreeMap<String, String> = BTreeMap::new();
     let specs = Vec::from_iter(specs);
     for spec in &specs {
@@ -41,36 +41,36 @@ pub fn verify_services<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, hel
             wanted.extend(frontend.address.ip().map(|ip| (wildcard(ip.into()).show(), WHOLE.to_owned())));
         }
     }
-    let rows = decode_services(held, |_| None);
-    let whole = held.frontends.iter().filter(|(_, frontend)| frontend.flags & SVC_ADDRESS != 0);
+    let rows = decode_services(actual, |_| None);
+    let whole = actual.frontends.iter().filter(|(_, frontend)| frontend.flags & SVC_ADDRESS != 0);
     let whole = whole.map(|(key, _)| (key.show(), WHOLE.to_owned()));
     let found: BTreeMap<String, String> = rows.iter().map(row).chain(whole).collect();
-    let mut differences = crate::port_ranges::verify(&specs, held);
+    let mut differences = crate::port_ranges::verify(&specs, actual);
     for (key, desired) in &wanted {
         let holds = found.get(key).cloned().unwrap_or_default();
         if holds != *desired {
-            differences.push(Difference { table: "SVC", key: key.clone(), desired: desired.clone(), held: holds });
+            differences.push(Difference { table: "SVC", key: key.clone(), desired: desired.clone(), actual: holds });
         }
     }
     for (key, holds) in found.iter().filter(|(key, _)| !wanted.contains_key(*key)) {
-        differences.push(Difference { table: "SVC", key: key.clone(), desired: String::new(), held: holds.clone() });
+        differences.push(Difference { table: "SVC", key: key.clone(), desired: String::new(), actual: holds.clone() });
     }
     differences
 }
 
 /// Addresses that are only in one of the lists.
-pub fn verify_node_addresses(wanted: &[IpAddr], held: &[IpAddr]) -> Vec<Difference> {
+pub fn verify_node_addresses(wanted: &[IpAddr], actual: &[IpAddr]) -> Vec<Difference> {
     let differs = |table: &[IpAddr], other: &[IpAddr]| -> BTreeSet<IpAddr> {
         table.iter().copied().filter(|address| !other.contains(address)).collect()
     };
-    let one = |address: IpAddr, desired: &str, held: &str| Difference {
+    let one = |address: IpAddr, desired: &str, actual: &str| Difference {
         table: "NODE_ADDRS",
         key: address.to_string(),
         desired: desired.to_owned(),
-        held: held.to_owned(),
+        actual: actual.to_owned(),
     };
-    let missing = differs(wanted, held).into_iter().map(|address| one(address, OWN, ""));
-    let stale = differs(held, wanted).into_iter().map(|address| one(address, "", OWN));
+    let missing = differs(wanted, actual).into_iter().map(|address| one(address, OWN, ""));
+    let stale = differs(actual, wanted).into_iter().map(|address| one(address, "", OWN));
     missing.chain(stale).collect()
 }
 

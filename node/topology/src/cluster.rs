@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use ipnet::IpNet;
 use parking_lot::MutexGuard;
 use skep_abi::Metric;
-use skep_bpf::{Datapath, EndpointSpec, LinkSpec, OVERLAY_VNI, Options, TUNNEL_PORT, Xdp};
+use skep_bpf::{Datapath, EndpointSpec, InterfaceSpec, OVERLAY_VNI, Options, TUNNEL_PORT, Xdp};
 use skep_cni::{
     Attachment, CniRequest, Endpoints, Network, OVERHEAD_V4, OVERHEAD_V6, OVERLAY, Uplink, Uplinks,
     WIREGUARD_OVERHEAD_V4, WIREGUARD_OVERHEAD_V6, WireGuard, ensure_overlay,
@@ -26,7 +26,7 @@ pub const OUTSIDE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 77, 1));
 pub const OUTSIDE_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd00, 0x77, 0, 0, 0, 0, 0, 1));
 
 /// Each node's interface to the switch.
-pub const LINK: &str = "uplink";
+pub const INTERFACE: &str = "uplink";
 
 /// Settings of a cluster.
 #[derive(Clone, Debug)]
@@ -85,7 +85,7 @@ pub struct Member {
     pub wireguard: Option<std::io::Result<WireGuard>>,
     datapath: Arc<Shared>,
     /// The interfaces at the start.
-    links: Vec<Uplink>,
+    interfaces: Vec<Uplink>,
     options: Options,
     cni: skep_cni::Options,
     pins: Pins,
@@ -113,8 +113,8 @@ struct Shared {
 
 impl Shared {
     fn get(&self) -> Arc<Datapath> {
-        let held = self.datapath.lock();
-        Arc::clone(held.as_ref().expect("the daemon is running"))
+        let guard = self.datapath.lock();
+        Arc::clone(guard.as_ref().expect("the daemon is running"))
     }
 }
 
@@ -131,7 +131,7 @@ impl Endpoints for Shared {
             translation: attachment.translation.unwrap_or_default(),
         };
         self.netns
-            .enter(|| datapath.attach_pod_link(spec.ifindex).and_then(|()| datapath.upsert_endpoint(&spec)))??;
+            .enter(|| datapath.attach_pod_interface(spec.ifindex).and_then(|()| datapath.upsert_endpoint(&spec)))??;
         Ok(())
     }
 
@@ -141,7 +141,7 @@ impl Endpoints for Shared {
     }
 
     fn interface_removed(&self, attachment: &Attachment) -> Result<()> {
-        Ok(self.get().detach_pod_link(attachment.host_ifindex)?)
+        Ok(self.get().detach_pod_interface(attachment.host_ifindex)?)
     }
 }
 
@@ -232,10 +232,10 @@ impl Cluster {
     ///
     /// # Errors
     /// They cannot be listed, or a datapath returns an error.
-    pub fn sync_links(&self) -> Result<()> {
+    pub fn sync_interfaces(&self) -> Result<()> {
         for node in &self.nodes {
-            let uplinks = self.block_on(Uplinks::watch(Some(&node.netns.path()), vec![LINK.to_owned()]))?;
-            node.serve_links(&uplinks.subscribe().borrow())?;
+            let uplinks = self.block_on(Uplinks::watch(Some(&node.netns.path()), vec![INTERFACE.to_owned()]))?;
+            node.serve_interfaces(&uplinks.subscribe().borrow())?;
             node.datapath().sync_route_mtus(&uplinks.route_mtus().borrow())?;
             node.datapath().set_custom_routing(*uplinks.custom_routing().borrow())?;
         }
@@ -299,23 +299,23 @@ impl Member {
         let mut overhead = 0;
         let wireguard = setup.is_encrypted.then(|| {
             overhead = if setup.over_ipv6 { WIREGUARD_OVERHEAD_V6 } else { WIREGUARD_OVERHEAD_V4 };
-            runtime.block_on(WireGuard::open(Some(&netns.path()), LINK, overhead))
+            runtime.block_on(WireGuard::open(Some(&netns.path()), INTERFACE, overhead))
         });
         if setup.routing == RoutingMode::Vxlan {
             overhead += if setup.over_ipv6 { OVERHEAD_V6 } else { OVERHEAD_V4 };
-            runtime.block_on(ensure_overlay(Some(&netns.path()), LINK, TUNNEL_PORT, overhead))?;
+            runtime.block_on(ensure_overlay(Some(&netns.path()), INTERFACE, TUNNEL_PORT, overhead))?;
             options.overlay = Some(OVERLAY.to_owned());
         }
         let datapath = open_datapath(&netns, &options)?;
-        let uplinks = runtime.block_on(Uplinks::watch(Some(&netns.path()), vec![LINK.to_owned()]))?;
-        let links = uplinks.subscribe().borrow().clone();
-        serve_links(&datapath, &netns, &links)?;
+        let uplinks = runtime.block_on(Uplinks::watch(Some(&netns.path()), vec![INTERFACE.to_owned()]))?;
+        let interfaces = uplinks.subscribe().borrow().clone();
+        serve_interfaces(&datapath, &netns, &interfaces)?;
         let shared =
             Arc::new(Shared { netns: Arc::clone(&netns), datapath: parking_lot::Mutex::new(Some(Arc::new(datapath))) });
         let cni = skep_cni::Options {
             pod_cidrs: spec.pod_cidrs.clone(),
             node_ips: spec.addresses.clone(),
-            link: Some(LINK.to_owned()),
+            interface: Some(INTERFACE.to_owned()),
             lease_file: dir.join(&name).join("leases.json"),
             mtu: None,
             mtu_overhead: overhead,
@@ -333,7 +333,7 @@ impl Member {
             netns,
             wireguard,
             datapath: shared,
-            links,
+            interfaces,
             options,
             cni,
             pins,
@@ -365,8 +365,8 @@ impl Member {
     ///
     /// # Errors
     /// The datapath returns an error.
-    pub fn serve_links(&self, links: &[Uplink]) -> Result<()> {
-        serve_links(&self.datapath(), &self.netns, links)
+    pub fn serve_interfaces(&self, interfaces: &[Uplink]) -> Result<()> {
+        serve_interfaces(&self.datapath(), &self.netns, interfaces)
     }
 
     /// The datapath.
@@ -405,7 +405,7 @@ impl Member {
     pub fn revive_with(&mut self, change: impl FnOnce(&mut Options)) -> Result<()> {
         change(&mut self.options);
         self.revive()?;
-        self.serve_links(&self.links)
+        self.serve_interfaces(&self.interfaces)
     }
 
     /// Starts a new daemon.
@@ -447,20 +447,23 @@ pub fn inside<T>(cgroup: &Cgroup, f: impl FnOnce() -> T) -> T {
     f()
 }
 
-fn serve_links(datapath: &Datapath, netns: &Netns, links: &[Uplink]) -> Result<()> {
-    let addresses: Vec<IpAddr> =
-        links.iter().filter(|link| !link.is_secondary).flat_map(|link| link.addresses.clone()).collect();
+fn serve_interfaces(datapath: &Datapath, netns: &Netns, interfaces: &[Uplink]) -> Result<()> {
+    let addresses: Vec<IpAddr> = interfaces
+        .iter()
+        .filter(|interface| !interface.is_secondary)
+        .flat_map(|interface| interface.addresses.clone())
+        .collect();
     datapath.set_node_addresses(&[&addresses[..], &[Ipv6Addr::LOCALHOST.into()]].concat())?;
-    let spec = |link: &Uplink| LinkSpec {
-        ifindex: link.index,
-        addresses: link.addresses.clone(),
-        gateway_v6: link.gateway_v6,
-        is_veth: link.is_veth,
-        is_secondary: link.is_secondary,
-        has_containers: link.has_containers,
+    let spec = |interface: &Uplink| InterfaceSpec {
+        ifindex: interface.index,
+        addresses: interface.addresses.clone(),
+        gateway_v6: interface.gateway_v6,
+        is_veth: interface.is_veth,
+        is_secondary: interface.is_secondary,
+        has_containers: interface.has_containers,
     };
-    let specs: Vec<LinkSpec> = links.iter().map(spec).collect();
-    Ok(netns.enter(|| datapath.sync_links(&specs))??)
+    let specs: Vec<InterfaceSpec> = interfaces.iter().map(spec).collect();
+    Ok(netns.enter(|| datapath.sync_interfaces(&specs))??)
 }
 
 fn cni_request(command: &str, pod: &str, netns: &Netns, annotations: &[(&str, &str)]) -> CniRequest {
@@ -478,17 +481,17 @@ fn cni_request(command: &str, pod: &str, netns: &Netns, annotations: &[(&str, &s
 
 /// Connects a namespace to the switch.
 pub(crate) fn plug(switch: &Netns, netns: &Netns, port: &str, addresses: &[IpAddr]) -> Result<()> {
-    switch.ip(&["link", "add", port, "type", "veth", "peer", "name", LINK, "netns", netns.name()])?;
+    switch.ip(&["link", "add", port, "type", "veth", "peer", "name", INTERFACE, "netns", netns.name()])?;
     switch.ip(&["link", "set", port, "master", "br0", "up"])?;
     // Linux solicits no neighbor for a forwarded packet while the interface's link-local address is
     // tentative, which takes up to two seconds.
-    write_sysctl(netns, &format!("net/ipv6/conf/{LINK}/accept_dad"), "0")?;
+    write_sysctl(netns, &format!("net/ipv6/conf/{INTERFACE}/accept_dad"), "0")?;
     for address in addresses {
         let text = format!("{address}/{}", if address.is_ipv4() { 24 } else { 64 });
         let nodad = if address.is_ipv4() { &[][..] } else { &["nodad"][..] };
-        netns.ip(&[&["addr", "add", &text, "dev", LINK], nodad].concat())?;
+        netns.ip(&[&["addr", "add", &text, "dev", INTERFACE], nodad].concat())?;
     }
-    netns.ip(&["link", "set", LINK, "up"])
+    netns.ip(&["link", "set", INTERFACE, "up"])
 }
 
 /// The increase of a node's counter while `f` runs.

@@ -20,7 +20,7 @@ mod plain;
 mod server;
 mod stale;
 
-pub use cluster::{Cluster, LINK, Member, MemberPod, OUTSIDE, OUTSIDE_V6, Setup, inside, moved};
+pub use cluster::{Cluster, INTERFACE, Member, MemberPod, OUTSIDE, OUTSIDE_V6, Setup, inside, moved};
 pub use host::{Home, ONE_AT_A_TIME, Pins, open_datapath, unique_tag, write_sysctl};
 pub use offload::{Offload, set_offload};
 pub use plain::Plain;

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use anyhow::Result;
 use skep_guard::{Netns, VethEnd, connect};
 
-use crate::cluster::{LINK, OUTSIDE, plug};
+use crate::cluster::{INTERFACE, OUTSIDE, plug};
 use crate::host::{unique_tag, write_sysctl};
 
 /// Two nodes on a switch with routes to each other's pods, and a host outside. Addresses are those
@@ -38,7 +38,7 @@ impl Plain {
             plug(&plain._switch, &node, &format!("node{number}"), &[address(number)])?;
             write_sysctl(&node, "net/ipv4/ip_forward", "1")?;
             // Packets from outside leave through their ingress interface.
-            write_sysctl(&node, &format!("net/ipv4/conf/{LINK}/send_redirects"), "0")?;
+            write_sysctl(&node, &format!("net/ipv4/conf/{INTERFACE}/send_redirects"), "0")?;
             write_sysctl(&node, "net/ipv4/conf/all/send_redirects", "0")?;
             let other = 3 - number;
             node.ip(&["route", "add", &format!("10.42.{other}.0/24"), "via", &address(other).to_string()])?;

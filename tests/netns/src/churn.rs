@@ -225,11 +225,11 @@ impl Objects {
             _ => {
                 let slice = self.below(2);
                 let endpoints = self.endpoints();
-                let held = &mut self.services[service].slices;
-                held[slice] = endpoints;
-                let lives = held.iter().flatten().any(|(_, state)| *state != State::Gone);
+                let current = &mut self.services[service].slices;
+                current[slice] = endpoints;
+                let lives = current.iter().flatten().any(|(_, state)| *state != State::Gone);
                 if service < STEADY && !lives {
-                    held[slice].push((service % self.pods.len(), State::Ready));
+                    current[slice].push((service % self.pods.len(), State::Ready));
                 }
                 return self.write_slice(service, slice);
             }
@@ -251,25 +251,25 @@ impl Objects {
     }
 
     fn write_service(&mut self, service: usize) -> Outcome {
-        let held = self.services[service].clone();
+        let current = self.services[service].clone();
         let name = format!("s{service}");
-        if !held.there {
+        if !current.there {
             return self.model.remove_service("churn", &name);
         }
         let mut ports = vec![
             json!({"name": "web", "port": 80, "protocol": "TCP"}),
             json!({"name": "dns", "port": 53, "protocol": "UDP"}),
         ];
-        if held.node_port {
+        if current.node_port {
             ports[0]["nodePort"] = json!(30_000 + service);
         }
-        if held.more_ports {
+        if current.more_ports {
             ports.push(json!({"name": "more", "port": 8_443, "protocol": "TCP"}));
         }
         let object = json!({
             "metadata": {"namespace": "churn", "name": name},
             "spec": {"type": "NodePort", "clusterIP": vip(service), "clusterIPs": [vip(service)], "ports": ports,
-                "sessionAffinity": if held.affinity { "ClientIP" } else { "None" }},
+                "sessionAffinity": if current.affinity { "ClientIP" } else { "None" }},
         });
         let object: Service = skep_codec::from_value(object).expect("a valid Service");
         self.model.upsert_service(&object)
@@ -277,11 +277,11 @@ impl Objects {
 
     fn write_slice(&mut self, service: usize, slice: usize) -> Outcome {
         let name = format!("s{service}-{slice}");
-        let held = &self.services[service].slices[slice];
-        if held.is_empty() {
+        let current = &self.services[service].slices[slice];
+        if current.is_empty() {
             return self.model.remove_slice("churn", &name);
         }
-        let endpoints: Vec<_> = held
+        let endpoints: Vec<_> = current
             .iter()
             .map(|&(pod, state)| {
                 let (ready, going) = (state == State::Ready, state == State::Terminating);

@@ -5,12 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 use etherparse::{PacketBuilder, TcpHeader};
 use nix::net::if_::if_nametoindex;
 use skep_bpf::Inspector;
-use skep_topology::{LINK, MemberPod};
+use skep_topology::{INTERFACE, MemberPod};
 
 /// A frame at a hook. Use it in the node's network namespace.
 #[derive(Clone, Debug)]
 pub struct Crafted {
-    link: String,
+    interface: String,
     ifindex: u32,
     frame: Vec<u8>,
 }
@@ -20,7 +20,7 @@ impl Crafted {
     pub fn from_pod(pod: &MemberPod, port: u16, to: impl Into<SocketAddr>, tcp: &str) -> Self {
         let (ifindex, macs) = (pod.attachment.host_ifindex, [pod.attachment.pod_mac.0, pod.attachment.host_mac.0]);
         Self {
-            link: format!("pod_{ifindex}"),
+            interface: format!("pod_{ifindex}"),
             ifindex,
             frame: frame(macs, (pod.addresses[0], port).into(), to.into(), tcp),
         }
@@ -31,8 +31,12 @@ impl Crafted {
     /// # Panics
     /// The thread is not in a node's network namespace.
     pub fn at_uplink(program: &str, from: impl Into<SocketAddr>, to: impl Into<SocketAddr>, tcp: &str) -> Self {
-        let ifindex = if_nametoindex(LINK).expect("a node has an uplink");
-        Self { link: format!("{program}_{ifindex}"), ifindex, frame: frame([[2; 6]; 2], from.into(), to.into(), tcp) }
+        let ifindex = if_nametoindex(INTERFACE).expect("a node has an uplink");
+        Self {
+            interface: format!("{program}_{ifindex}"),
+            ifindex,
+            frame: frame([[2; 6]; 2], from.into(), to.into(), tcp),
+        }
     }
 
     /// Runs the program. Returns the resulting frame, or `None` if it is dropped.
@@ -42,7 +46,7 @@ impl Crafted {
     pub fn run(&self, kernel: &Inspector) -> Option<Vec<u8>> {
         const DROP: i32 = 2;
         let mut frame = self.frame.clone();
-        (kernel.test_run(&self.link, &mut frame, self.ifindex).expect("the program runs") != DROP).then_some(frame)
+        (kernel.test_run(&self.interface, &mut frame, self.ifindex).expect("the program runs") != DROP).then_some(frame)
     }
 }
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::Result;
 use parking_lot::MutexGuard;
 use skep_abi::Metric;
-use skep_bpf::{Datapath, EndpointSpec, LinkSpec, Options};
+use skep_bpf::{Datapath, EndpointSpec, InterfaceSpec, Options};
 use skep_testkit::{Cgroup, Netns};
 use skep_topology::{Home, ONE_AT_A_TIME, POD_PORT, Pins, Server, open_datapath, unique_tag, write_sysctl};
 
@@ -123,7 +123,7 @@ impl World {
         datapath.set_node_addresses(&[NODE.into()])?;
         let serve = || -> Result<()> {
             let ifindex = nix::net::if_::if_nametoindex("uplink")?;
-            Ok(datapath.sync_links(&[LinkSpec {
+            Ok(datapath.sync_interfaces(&[InterfaceSpec {
                 ifindex,
                 addresses: vec![NODE.into()],
                 gateway_v6: None,
@@ -153,7 +153,8 @@ impl World {
             translation: skep_netmodel::ServiceTranslation::Socket,
         };
         let datapath = self.datapath();
-        self.node.enter(|| datapath.upsert_endpoint(&spec).and_then(|_| datapath.attach_pod_link(pod.ifindex)))??;
+        self.node
+            .enter(|| datapath.upsert_endpoint(&spec).and_then(|_| datapath.attach_pod_interface(pod.ifindex)))??;
         Ok(())
     }
 

@@ -24,17 +24,17 @@ pub(crate) async fn during_flood(cluster: &Cluster, work: impl Future<Output = R
     let (outside, stop) = (Netns::existing(cluster.outside.name()), CancellationToken::new());
     let guard = stop.clone().drop_guard();
     let open = move || {
-        let (address, mut held) = (SocketAddr::from((NODE, KUBELET_PORT)), Vec::new());
-        while held.len() < CONNECTIONS && !stop.is_cancelled() {
-            held.extend(TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
+        let (address, mut current) = (SocketAddr::from((NODE, KUBELET_PORT)), Vec::new());
+        while current.len() < CONNECTIONS && !stop.is_cancelled() {
+            current.extend(TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
         }
-        held
+        current
     };
     let flood = tokio::task::spawn_blocking(move || outside.enter(open));
     tokio::time::sleep(LEAD).await;
     let done = work.await;
     drop(guard);
-    let held = flood.await??;
-    ensure!(!held.is_empty(), "the kubelet API accepted no connection from outside the cluster");
-    done.with_context(|| format!("during a flood of {} idle connections to the kubelet API", held.len()))
+    let current = flood.await??;
+    ensure!(!current.is_empty(), "the kubelet API accepted no connection from outside the cluster");
+    done.with_context(|| format!("during a flood of {} idle connections to the kubelet API", current.len()))
 }

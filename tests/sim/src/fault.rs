@@ -7,7 +7,7 @@ use skep_raft::NodeId;
 use skep_store::Storage;
 
 use crate::cluster::Cluster;
-use crate::network::Weather;
+use crate::network::Impairments;
 
 /// Timeout for a membership change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,7 +19,7 @@ enum Fault {
     /// One member loses the connections to all others, in one or both directions.
     Isolate,
     RestoreLinks,
-    Weather,
+    Impairments,
     Crash,
     /// All members lose power at once.
     PowerFailure,
@@ -41,8 +41,8 @@ const FAULTS: &[Fault] = &[
     Fault::Isolate,
     Fault::RestoreLinks,
     Fault::RestoreLinks,
-    Fault::Weather,
-    Fault::Weather,
+    Fault::Impairments,
+    Fault::Impairments,
     Fault::Crash,
     Fault::Crash,
     Fault::Crash,
@@ -61,7 +61,7 @@ const FAULTS: &[Fault] = &[
 ];
 
 /// Injects a random fault.
-pub(crate) async fn strike(cluster: &Cluster) -> Result<()> {
+pub(crate) async fn inject_random(cluster: &Cluster) -> Result<()> {
     let Some(fault) = cluster.random().pick(FAULTS) else { return Ok(()) };
     cluster.note(format_args!("fault: {fault:?}"));
     let (random, ids) = (cluster.random(), cluster.ids());
@@ -74,9 +74,9 @@ pub(crate) async fn strike(cluster: &Cluster) -> Result<()> {
         }
         Fault::Isolate => isolate(cluster, id, &ids),
         Fault::RestoreLinks => cluster.network.restore_links(),
-        Fault::Weather => {
+        Fault::Impairments => {
             let delay_max_ms = [3, 20, 100, 1000][usize::try_from(random.between(0..4))?];
-            cluster.network.set_weather(Weather {
+            cluster.network.set_impairments(Impairments {
                 loss_percent: random.between(0..30),
                 repeat_percent: random.between(0..30),
                 delay_ms: 1..delay_max_ms,

@@ -25,14 +25,14 @@ pub(crate) const VALUE_MARK: &str = "value-";
 
 /// Network quality.
 #[derive(Clone, Debug)]
-pub(crate) struct Weather {
+pub(crate) struct Impairments {
     pub(crate) loss_percent: u64,
     pub(crate) repeat_percent: u64,
     pub(crate) delay_ms: Range<u64>,
 }
 
-impl Weather {
-    pub(crate) const CALM: Weather = Weather { loss_percent: 0, repeat_percent: 0, delay_ms: 1..3 };
+impl Impairments {
+    pub(crate) const NONE: Impairments = Impairments { loss_percent: 0, repeat_percent: 0, delay_ms: 1..3 };
 }
 
 pub(crate) struct Network {
@@ -43,7 +43,7 @@ pub(crate) struct Network {
 }
 
 struct State {
-    weather: Weather,
+    impairments: Impairments,
     /// Links that are cut, each in one direction.
     cuts: BTreeSet<(NodeId, NodeId)>,
     serving: BTreeMap<NodeId, Serving>,
@@ -60,13 +60,17 @@ struct Serving {
 
 impl Network {
     pub(crate) fn new(random: Arc<Random>, trace: Arc<Trace>, bug: Option<Bug>) -> Arc<Network> {
-        let state =
-            State { weather: Weather::CALM, cuts: BTreeSet::new(), serving: BTreeMap::new(), answers: BTreeMap::new() };
+        let state = State {
+            impairments: Impairments::NONE,
+            cuts: BTreeSet::new(),
+            serving: BTreeMap::new(),
+            answers: BTreeMap::new(),
+        };
         Arc::new(Network { random, trace, bug, state: Mutex::new(state) })
     }
 
-    pub(crate) fn set_weather(&self, weather: Weather) {
-        self.state.lock().weather = weather;
+    pub(crate) fn set_impairments(&self, impairments: Impairments) {
+        self.state.lock().impairments = impairments;
     }
 
     /// Cuts the link from one member to another. The other direction still works.
@@ -80,7 +84,7 @@ impl Network {
 
     /// Takes as long as a message, and says whether it arrives.
     async fn carry(&self, from: NodeId, to: NodeId) -> bool {
-        let Weather { loss_percent, delay_ms, .. } = self.state.lock().weather.clone();
+        let Impairments { loss_percent, delay_ms, .. } = self.state.lock().impairments.clone();
         let is_lost = self.random.chance(loss_percent);
         tokio::time::sleep(self.random.millis(delay_ms)).await;
         !is_lost && !self.state.lock().cuts.contains(&(from, to))
@@ -213,7 +217,7 @@ impl Transport for Link {
         async move {
             let network = &link.network;
             let is_repeatable = request.first().is_some_and(|kind| Kind(*kind).is_repeatable());
-            let repeat_percent = network.state.lock().weather.repeat_percent;
+            let repeat_percent = network.state.lock().impairments.repeat_percent;
             let copies = if is_repeatable && network.random.chance(repeat_percent) { 2 } else { 1 };
             let (answer, mut answers) = mpsc::channel(copies);
             for _ in 0..copies {

@@ -15,7 +15,7 @@ use crate::bug::Bug;
 use crate::cluster::{Cluster, Life};
 use crate::history::History;
 use crate::invariant::{Invariants, Violation};
-use crate::network::{Network, VALUE_MARK, Weather};
+use crate::network::{Impairments, Network, VALUE_MARK};
 use crate::random::Random;
 use crate::trace::Trace;
 use crate::{client, fault, lease, watcher};
@@ -74,7 +74,7 @@ async fn simulate(
     users.spawn(lease::run(cluster.clone(), invariants.clone()));
     for _ in 0..cluster.random().between(5..20) {
         tokio::time::sleep(cluster.random().millis(20..4000)).await;
-        fault::strike(cluster).await?;
+        fault::inject_random(cluster).await?;
     }
     heal(cluster).await?;
     wait_until_healthy(cluster, history).await?;
@@ -102,7 +102,7 @@ async fn found(cluster: &Cluster, members: u64) -> Result<()> {
 
 async fn heal(cluster: &Cluster) -> Result<()> {
     cluster.note("all faults are over");
-    cluster.network.set_weather(Weather::CALM);
+    cluster.network.set_impairments(Impairments::NONE);
     cluster.network.restore_links();
     for id in cluster.stopped() {
         cluster.start(id).await?;

@@ -33,8 +33,8 @@ const SCALES: [u8; TIMES as usize] = [12, 36, 96];
 /// Maps that grow, with their first sizes.
 const GROWING: &str = "SVC=24,BACKENDS=16,MAGLEV=512,SOURCES=8,NAMES=32,IPCACHE=6,IDENTITIES=5,BLOCKS=8,POLICY=12";
 /// Maps that refuse entries.
-const REFUSING: &str = "ENDPOINTS=12,POD_NETNS=6,CONNECTIONS=8,TURNS=8,SVC_STATS=8,POLICY_HITS=8,ANNOUNCED=2,EGRESS=2,\
-    NODE_ADDRS=16,ROUTE_MTU=8,LINKS=3";
+const REFUSING: &str = "ENDPOINTS=12,POD_NETNS=6,CONNECTIONS=8,ROUND_ROBIN=8,SVC_STATS=8,POLICY_HITS=8,ANNOUNCED=2,\
+    EGRESS=2,NODE_ADDRS=16,ROUTE_MTU=8,INTERFACES=3";
 /// Maps that evict entries.
 const EVICTING: &str = "AFFINITY=64,UDP_ORIGIN=64,FRAGMENTS=64,RECENT=64,RESOLVED=64";
 /// Allowances for memory: the allocator's free lists, the stacks of idle threads, and the entries

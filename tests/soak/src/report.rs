@@ -101,7 +101,7 @@ pub(crate) fn progress(run: &Run) -> String {
 }
 
 impl Report {
-    /// Judges the trends, and takes the run's counters.
+    /// Evaluates the trends, and takes the run's counters.
     pub(crate) fn of(run: &Run) -> Self {
         let mut trends = run.tally().samples.trends();
         trends.append(&mut run.tally().memory);

@@ -148,7 +148,7 @@ pub(super) fn execute(command: &mut Command, log: &Path, limit: Duration) -> Res
 }
 
 /// Extracts a test's outcome and reason from its log.
-pub(super) fn judge(log: &str, ended_well: bool) -> (Outcome, String) {
+pub(super) fn parse_outcome(log: &str, ended_well: bool) -> (Outcome, String) {
     match (ended_well, log.contains("1 Passed | 0 Failed")) {
         (true, true) => (Outcome::Pass, String::new()),
         (true, false) => (Outcome::Skip, reason(log)),
@@ -192,11 +192,11 @@ FAIL! -- 0 Passed | 1 Failed | 0 Pending | 7905 Skipped
 
     #[test]
     fn the_outcome_is_parsed_from_the_log() {
-        assert_eq!(judge("SUCCESS! -- 1 Passed | 0 Failed | 0 Pending", true), (Outcome::Pass, String::new()));
-        assert_eq!(judge(FAILED, false), (Outcome::Fail, "[FAILED] Expected <int>: 1 to equal 2".to_owned()));
+        assert_eq!(parse_outcome("SUCCESS! -- 1 Passed | 0 Failed | 0 Pending", true), (Outcome::Pass, String::new()));
+        assert_eq!(parse_outcome(FAILED, false), (Outcome::Fail, "[FAILED] Expected <int>: 1 to equal 2".to_owned()));
         let skipped = "S [SKIPPED] [0.1 seconds]\n  [SKIPPED] Only for clouds\n  In [It] at: a.go\n0 Passed | 0 Failed";
-        assert_eq!(judge(skipped, true), (Outcome::Skip, "[SKIPPED] Only for clouds".to_owned()));
-        assert_eq!(judge("STEP: x\npanic: y\n\n", false), (Outcome::Fail, "panic: y".to_owned()));
+        assert_eq!(parse_outcome(skipped, true), (Outcome::Skip, "[SKIPPED] Only for clouds".to_owned()));
+        assert_eq!(parse_outcome("STEP: x\npanic: y\n\n", false), (Outcome::Fail, "panic: y".to_owned()));
     }
 
     #[test]

@@ -26,7 +26,7 @@ const USE_VXLAN: &str = "set node.routing to vxlan on all nodes, and run `skep r
 pub(super) type Probe<'a> = Box<dyn FnOnce() -> Check + Send + 'a>;
 
 /// The state that the probes share.
-pub(super) struct Exam<'a> {
+pub(super) struct ProbeContext<'a> {
     machine: &'a Machine,
     options: &'a Options,
     datapath: &'a Datapath,
@@ -36,7 +36,7 @@ pub(super) struct Exam<'a> {
     firewall: OnceLock<Option<Diagnosis>>,
 }
 
-impl<'a> Exam<'a> {
+impl<'a> ProbeContext<'a> {
     pub(super) fn new(
         machine: &'a Machine,
         node: &'a Node,
@@ -44,7 +44,7 @@ impl<'a> Exam<'a> {
         pods: &'a [Pod; 2],
         api: Result<String>,
     ) -> Self {
-        Exam { machine, options: &node.options, datapath, pods, api, firewall: OnceLock::new() }
+        ProbeContext { machine, options: &node.options, datapath, pods, api, firewall: OnceLock::new() }
     }
 
     pub(super) fn local(&self) -> Vec<Probe<'_>> {
@@ -153,12 +153,13 @@ impl<'a> Exam<'a> {
             );
         }
         Check::new(PATH, outcome.context(to), || {
-            let link = probe::udp_to(to).ok().and_then(|socket| uplink::owner_of(socket.local_addr().ok()?.ip()));
+            let interface = probe::udp_to(to).ok().and_then(|socket| uplink::owner_of(socket.local_addr().ok()?.ip()));
             if send().is_err() {
                 Diagnosis::new(format!("the node itself does not reach {to}"), format!("ip route get {}", to.ip()))
-            } else if let Some(link) = link.filter(|link| !self.options.links.contains(link)) {
-                let cause = format!("the route to {} uses {link}, where pods' packets are not masqueraded", to.ip());
-                Diagnosis::new(cause, format!("add {link} to node.interface, and run `skep restart`"))
+            } else if let Some(interface) = interface.filter(|interface| !self.options.interfaces.contains(interface)) {
+                let cause =
+                    format!("the route to {} uses {interface}, where pods' packets are not masqueraded", to.ip());
+                Diagnosis::new(cause, format!("add {interface} to node.interface, and run `skep restart`"))
             } else if let Some(prefix) = self.options.masquerade_except.iter().find(|prefix| prefix.contains(&to.ip()))
             {
                 let cause =
@@ -209,14 +210,14 @@ impl<'a> Exam<'a> {
     }
 
     fn small_mtu(&self, peer: &v1::Remote, len: usize) -> Diagnosis {
-        let link = self.options.links.first().map_or("LINK", String::as_str);
+        let interface = self.options.interfaces.first().map_or("INTERFACE", String::as_str);
         let overhead = if peer.tunnel { self.options.network().overhead() as usize } else { 0 };
         Diagnosis::new(
             format!(
                 "the MTU is too large: of pods' {} bytes, the path to {} carries {len}",
                 self.pods[0].mtu, peer.node
             ),
-            format!("ip link set {link} mtu {} && skep restart, on all nodes", len + overhead),
+            format!("ip link set {interface} mtu {} && skep restart, on all nodes", len + overhead),
         )
     }
 
@@ -308,15 +309,16 @@ let port = self.options.tunnel_port;
     }
 
     fn forwarding(&self) -> Option<Diagnosis> {
-        let links = self.options.links.iter().map(|link| (format!("ipv4/conf/{link}/forwarding"), "1"));
+        let interfaces =
+            self.options.interfaces.iter().map(|interface| (format!("ipv4/conf/{interface}/forwarding"), "1"));
         let ipv6 = self.pods[0].addresses.iter().any(IpAddr::is_ipv6).then_some(("ipv6/conf/all/forwarding", "1"));
         let all = [("ipv4/ip_forward", "1"), ("ipv4/conf/all/rp_filter", "0")].into_iter().chain(ipv6);
-        all.map(|(name, wanted)| (name.to_owned(), wanted)).chain(links).find_map(|(name, wanted)| {
-            let held = fs::read_to_string(format!("/proc/sys/net/{name}")).ok()?;
+        all.map(|(name, wanted)| (name.to_owned(), wanted)).chain(interfaces).find_map(|(name, wanted)| {
+            let value = fs::read_to_string(format!("/proc/sys/net/{name}")).ok()?;
             // Loose reverse path filtering passes asymmetric routes.
-            (![wanted, "2"].contains(&held.trim())).then(|| {
+            (![wanted, "2"].contains(&value.trim())).then(|| {
                 Diagnosis::new(
-                    format!("the sysctl net/{name} was changed to {}", held.trim()),
+                    format!("the sysctl net/{name} was changed to {}", value.trim()),
                     format!("sysctl -w net/{name}={wanted}"),
                 )
             })

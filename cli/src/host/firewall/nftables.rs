@@ -156,7 +156,7 @@ impl Ruleset {
     }
 
     fn is_closed(&self, needs: &Needs) -> bool {
-        self.wanted(needs).iter().any(|(chain, rule)| self.rules_of(chain).all(|held| held.comment != comment(rule)))
+        self.wanted(needs).iter().any(|(chain, rule)| self.rules_of(chain).all(|it| it.comment != comment(rule)))
     }
 
     /// Whether a chain of the operator's drops what no rule accepts. The chains of iptables, and so

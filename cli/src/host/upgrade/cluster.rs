@@ -150,7 +150,7 @@ impl Upgrade<'_> {
                 self.upgrade(target).await
             });
         }
-        if !plan.propose(&self.args.consent)? {
+        if !plan.propose(&self.args.confirmation)? {
             return Ok(());
         }
         let Err(error) = plan.apply() else {
@@ -177,7 +177,7 @@ impl Upgrade<'_> {
         }
         let targets: Vec<_> = targets.iter().collect();
         let plan = self.plan_rollback(&targets);
-        if plan.propose(&self.args.consent)? { plan.apply() } else { Ok(()) }
+        if plan.propose(&self.args.confirmation)? { plan.apply() } else { Ok(()) }
     }
 
     /// Nodes go first, and a failure stops the rest, so that no node is newer than its servers.

@@ -154,8 +154,8 @@ impl Target {
             },
         };
         let is_wanted = |row: &&v1::Service| {
-            let held = port_name(&row.name);
-            let (service, name) = held.split_once(':').unwrap_or((held, ""));
+            let current = port_name(&row.name);
+            let (service, name) = current.split_once(':').unwrap_or((current, ""));
             let is_port =
                 |port: &String| port == name || port.parse().is_ok_and(|port| crate::net::find::has_port(row, port));
             (service == host || row.address == host) && port.as_ref().is_none_or(is_port)
@@ -175,7 +175,7 @@ impl Target {
             return self.services.contains(service);
         }
         let Some(to) = &event.destination else { return false };
-        let is_host = [&to.ip, &to.pod].into_iter().flatten().any(|held| self.hosts.contains(held));
+        let is_host = [&to.ip, &to.pod].into_iter().flatten().any(|it| self.hosts.contains(it));
         is_host && (self.port.is_none() || self.port == to.port)
     }
 }

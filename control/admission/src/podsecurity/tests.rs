@@ -9,7 +9,7 @@ fn spec(value: Value) -> PodSpec {
     skep_codec::from_value(value).unwrap()
 }
 
-fn judge(level: Level, version: Version, annotations: &[(&str, &str)], value: Value) -> String {
+fn violations_of(level: Level, version: Version, annotations: &[(&str, &str)], value: Value) -> String {
     let annotations: BTreeMap<String, String> =
         annotations.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
     details(&evaluate(LevelVersion { level, version }, &annotations, &spec(value)))
@@ -145,10 +145,10 @@ fn messages_of_all_controls_match_upstream() {
         ),
     ];
     for (level, pod, words) in cases {
-        assert_eq!(judge(level, Version::Latest, &[], pod.clone()), words);
-        assert_eq!(judge(Level::Privileged, Version::Latest, &[], pod.clone()), "");
+        assert_eq!(violations_of(level, Version::Latest, &[], pod.clone()), words);
+        assert_eq!(violations_of(Level::Privileged, Version::Latest, &[], pod.clone()), "");
         if level == Restricted && !words.starts_with("procMount") {
-            assert_eq!(judge(Baseline, Version::Latest, &[], pod), "", "{words}");
+            assert_eq!(violations_of(Baseline, Version::Latest, &[], pod), "", "{words}");
         }
     }
 }
@@ -159,10 +159,10 @@ fn old_versions_check_annotations() {
     let key = "container.seccomp.security.alpha.kubernetes.io/a";
     let bad = [(key, "unconfined")];
     let words = format!("seccompProfile (forbidden annotation {key}=\"unconfined\")");
-    assert_eq!(judge(Level::Baseline, Version::Minor(18), &bad, pod()), words);
-    assert_eq!(judge(Level::Baseline, Version::Minor(19), &bad, pod()), "");
+    assert_eq!(violations_of(Level::Baseline, Version::Minor(18), &bad, pod()), words);
+    assert_eq!(violations_of(Level::Baseline, Version::Minor(19), &bad, pod()), "");
     let armor = [("container.apparmor.security.beta.kubernetes.io/a", "unconfined")];
-    let words = judge(Level::Baseline, Version::Latest, &armor, pod());
+    let words = violations_of(Level::Baseline, Version::Latest, &armor, pod());
     assert!(words.starts_with("forbidden AppArmor profile (annotation must not set AppArmor profile type to "));
 }
 
@@ -182,21 +182,21 @@ fn checks_begin_with_upstreams_versions() {
         (engine, 31),
         (namespaced.clone(), 35),
     ] {
-        let judge = |version| judge(Level::Baseline, version, &[], pod.clone());
-        assert_ne!(judge(Version::Minor(first - 1)), "");
-        assert_eq!(judge(Version::Minor(first)), "");
-        assert_eq!(judge(Version::Latest), "");
+        let violations_of = |version| violations_of(Level::Baseline, version, &[], pod.clone());
+        assert_ne!(violations_of(Version::Minor(first - 1)), "");
+        assert_eq!(violations_of(Version::Minor(first)), "");
+        assert_eq!(violations_of(Version::Latest), "");
     }
-    assert_eq!(judge(Level::Baseline, Version::Minor(33), &[], probe.clone()), "");
-    assert_ne!(judge(Level::Baseline, Version::Minor(34), &[], probe), "");
+    assert_eq!(violations_of(Level::Baseline, Version::Minor(33), &[], probe.clone()), "");
+    assert_ne!(violations_of(Level::Baseline, Version::Minor(34), &[], probe), "");
     // A pod in a user namespace may run as root. At the restricted level it still needs the default
     // `procMount`.
-    let words = judge(Level::Restricted, Version::Latest, &[], namespaced);
+    let words = violations_of(Level::Restricted, Version::Latest, &[], namespaced);
     assert!(words.contains("procMount (") && !words.contains("runAsNonRoot"), "{words}");
     let windows =
         json!({"os": {"name": "windows"}, "containers": [{"name": "a", "securityContext": {"runAsNonRoot": true}}]});
-    assert_eq!(judge(Level::Restricted, Version::Latest, &[], windows.clone()), "");
-    assert_ne!(judge(Level::Restricted, Version::Minor(24), &[], windows), "");
+    assert_eq!(violations_of(Level::Restricted, Version::Latest, &[], windows.clone()), "");
+    assert_ne!(violations_of(Level::Restricted, Version::Minor(24), &[], windows), "");
 }
 
 #[test]

@@ -51,13 +51,13 @@ pub(super) fn check(
         check_service(admission, attributes, service, old.and_then(typed_ref))
             .and_then(|()| check_port_ranges(admission, service, old.and_then(typed_ref)))
     } else if let Some(node) = typed_ref::<Node>(new).filter(|_| attributes.request.user.node().is_some()) {
-        let held = old.and_then(typed_ref).map(Claims::of).unwrap_or_default();
-        check_pod_cidrs(admission, node, &held)?;
+        let previous = old.and_then(typed_ref).map(Claims::of).unwrap_or_default();
+        check_pod_cidrs(admission, node, &previous)?;
         let (name, claims) = (&attributes.target.name, Claims::of(node));
         check_address_syntax(node, old.and_then(typed_ref))
-            .and_then(|()| check_node_addresses(admission, name, &claims, &held))
-            .and_then(|()| check_keys(admission, name, &claims, &held))
-            .and_then(|()| check_provider_id(admission, name, &claims, &held))
+            .and_then(|()| check_node_addresses(admission, name, &claims, &previous))
+            .and_then(|()| check_keys(admission, name, &claims, &previous))
+            .and_then(|()| check_provider_id(admission, name, &claims, &previous))
     } else {
         Ok(())
     };
@@ -109,7 +109,7 @@ fn check_service(
             continue;
         }
         let wanted = ports(new);
-        let held = old.filter(|old| wanted.is_subset(&ports(old))).map(addresses).unwrap_or_default();
+        let previous = old.filter(|old| wanted.is_subset(&ports(old))).map(addresses).unwrap_or_default();
         let (ranges, (servers, api_port)) = (cluster_ranges(admission), api_endpoints(admission));
         let may_claim = may(admission, attributes, "use", ("services", "externalips"))
             || field != EXTERNAL_IPS && may_write_status(admission, attributes, "services");
@@ -127,11 +127,11 @@ fn check_service(
         };
         if field == EXTERNAL_IPS
             && attributes.request.subresource.is_empty()
-            && let Err(why) = claimed.intersection(&held).try_for_each(check_granted)
+            && let Err(why) = claimed.intersection(&previous).try_for_each(check_granted)
         {
             attributes.request.warnings.extend([format!("{why}. The Service keeps it, but you cannot add ports")]);
         }
-        for address in claimed.difference(&held) {
+        for address in claimed.difference(&previous) {
             check_outside(&ranges, field, *address)?;
             if servers.contains(address) && wanted.contains(&(api_port, "TCP")) {
                 return Err(format!("{field}: {address} with port {api_port} belongs to the API server"));
@@ -177,11 +177,11 @@ fn is_used_elsewhere(
 
 /// A node may ask for a block that the controller could have allocated. Two nodes cannot have the
 /// same block, so these do not overlap.
-fn check_pod_cidrs(admission: &Admission, node: &Node, held: &Claims) -> Result<(), ApiError> {
+fn check_pod_cidrs(admission: &Admission, node: &Node, previous: &Claims) -> Result<(), ApiError> {
     let ranges = &admission.pod_ranges;
     let is_block = |text: &String| {
         text.parse::<IpNet>().is_ok_and(|cidr| {
-            held.pod_cidrs.contains(&cidr)
+            previous.pod_cidrs.contains(&cidr)
                 || cidr.trunc().to_string() == *text
                     && ranges.iter().any(|(range, len)| range.contains(&cidr) && cidr.prefix_len() == *len)
         })
@@ -196,9 +196,9 @@ fn check_pod_cidrs(admission: &Admission, node: &Node, held: &Claims) -> Result<
 
 /// Checks the text of new addresses, so that none escapes the checks of parsed ones.
 fn check_address_syntax(new: &Node, old: Option<&Node>) -> Result<(), String> {
-    let (all, held) = (reported_addresses(new), old.map(reported_addresses).unwrap_or_default());
+    let (all, previous) = (reported_addresses(new), old.map(reported_addresses).unwrap_or_default());
     let internal = all.iter().filter(|(kind, _)| *kind == "InternalIP").count();
-    for (kind, text) in all.difference(&held) {
+    for (kind, text) in all.difference(&previous) {
         if all.len() > NODE_ADDRESSES_MAX || *kind == "InternalIP" && internal > NODE_INTERNAL_IPS_MAX {
             return Err(format!(
                 "status.addresses: a node can report at most {NODE_INTERNAL_IPS_MAX} InternalIPs, and \
@@ -220,8 +220,8 @@ fn is_ready(node: &Claims) -> bool {
 }
 
 /// A cloud gives a node the addresses of the instance that its provider ID names.
-fn check_provider_id(admission: &Admission, name: &str, new: &Claims, held: &Claims) -> Result<(), String> {
-    if new.provider_id.is_empty() || new.provider_id == held.provider_id {
+fn check_provider_id(admission: &Admission, name: &str, new: &Claims, previous: &Claims) -> Result<(), String> {
+    if new.provider_id.is_empty() || new.provider_id == previous.provider_id {
         return Ok(());
     }
     let holder = admission.holders.nodes.find_other(name, |of| of.provider_id == new.provider_id && is_ready(of));
@@ -230,13 +230,13 @@ fn check_provider_id(admission: &Admission, name: &str, new: &Claims, held: &Cla
 
 /// The address of a node that is not ready may have been given to another machine. With WireGuard,
 /// the address decides whose key gets a node's traffic, so it is free only once that Node is gone.
-fn check_node_addresses(admission: &Admission, name: &str, new: &Claims, held: &Claims) -> Result<(), String> {
-    let added: Vec<&IpAddr> = new.addresses.iter().filter(|address| !held.addresses.contains(address)).collect();
+fn check_node_addresses(admission: &Admission, name: &str, new: &Claims, previous: &Claims) -> Result<(), String> {
+    let added: Vec<&IpAddr> = new.addresses.iter().filter(|address| !previous.addresses.contains(address)).collect();
     if !added.is_empty() {
         let ranges = cluster_ranges(admission);
         added.into_iter().try_for_each(|address| check_outside(&ranges, "status.addresses", *address))?;
     }
-    for address in new.internal.iter().filter(|address| !held.internal.contains(address)) {
+    for address in new.internal.iter().filter(|address| !previous.internal.contains(address)) {
         let holders = admission.holders.nodes.holders(*address).into_iter();
         for (other, of) in holders.filter(|(other, of)| other != name && of.internal.contains(address)) {
             let why = match (is_ready(&of), of.keys.is_empty()) {
@@ -251,8 +251,8 @@ fn check_node_addresses(admission: &Admission, name: &str, new: &Claims, held: &
 }
 
 /// WireGuard has one peer for a key, so a copy would cut off the node that it belongs to.
-fn check_keys(admission: &Admission, name: &str, new: &Claims, held: &Claims) -> Result<(), String> {
-    let mut added = new.keys.iter().filter(|key| !held.keys.contains(key));
+fn check_keys(admission: &Admission, name: &str, new: &Claims, previous: &Claims) -> Result<(), String> {
+    let mut added = new.keys.iter().filter(|key| !previous.keys.contains(key));
     let holder = added.find_map(|key| admission.holders.nodes.find_other(name, |of| of.keys.contains(key)));
     holder.map_or(Ok(()), |other| Err(format!("metadata.annotations: the WireGuard key belongs to node {other:?}")))
 }
@@ -264,9 +264,9 @@ fn pod_ips(pod: &Pod) -> impl Iterator<Item = &String> {
 
 /// A pod's addresses come from its node, or from a user who may write the status of all pods.
 fn check_pod(admission: &Admission, attributes: &Attributes<'_>, new: &Pod, old: Option<&Pod>) -> Result<(), String> {
-    let is_new = |ip: &&String| old.is_none_or(|old| pod_ips(old).all(|held| held != *ip));
+    let is_new = |ip: &&String| old.is_none_or(|old| pod_ips(old).all(|it| it != *ip));
     let mut added = pod_ips(new).filter(is_new).peekable();
-    let removes = old.is_some_and(|old| pod_ips(old).any(|held| pod_ips(new).all(|ip| ip != held)));
+    let removes = old.is_some_and(|old| pod_ips(old).any(|it| pod_ips(new).all(|ip| ip != it)));
     if added.peek().is_none() && !removes {
         return Ok(());
     }

@@ -51,7 +51,7 @@ pub(super) fn check(_: &Admission, attributes: &Attributes<'_>, new: Option<&dyn
 }
 
 fn excess(new: &dyn Object, old: Option<&dyn Object>) -> Option<Field> {
-    let was_as_large = |path, size| old.into_iter().flat_map(fields).any(|held| held.0 == path && held.1 >= size);
+    let was_as_large = |path, size| old.into_iter().flat_map(fields).any(|it| it.0 == path && it.1 >= size);
     fields(new).into_iter().find(|&(path, size, limit)| size > limit && !was_as_large(path, size))
 }
 

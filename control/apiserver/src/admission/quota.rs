@@ -69,10 +69,10 @@ impl QuotaLocks {
 /// Held from reading a namespace's quotas until the charges are stored.
 pub(crate) struct QuotaLock<'a> {
     admission: &'a Admission,
-    held: Held,
+    guard: LedgerGuard,
 }
 
-enum Held {
+enum LedgerGuard {
     /// No quota applies to the write.
     Unneeded,
     /// Other writes may be charged at the same time.
@@ -85,12 +85,12 @@ impl QuotaLock<'_> {
     /// Waits until this server charges no other write in the namespace, and until the cache has the
     /// results of earlier ones.
     pub(crate) async fn lock_exclusively(&mut self) -> Result<(), ApiError> {
-        if let Held::Shared(_, lock) = &self.held {
+        if let LedgerGuard::Shared(_, lock) = &self.guard {
             let lock = Arc::clone(lock);
             // Releases the shared lock first: two writes that both wait for exclusive access would
             // otherwise block each other.
-            self.held = Held::Unneeded;
-            self.held = Held::Exclusive(lock.write_owned().await);
+            self.guard = LedgerGuard::Unneeded;
+            self.guard = LedgerGuard::Exclusive(lock.write_owned().await);
         }
         self.admission.storage.catch_up().await
     }
@@ -112,10 +112,10 @@ impl QuotaLock<'_> {
     }
 
     fn ledger(&self) -> Option<&Ledger> {
-        match &self.held {
-            Held::Unneeded => None,
-            Held::Shared(ledger, _) => Some(ledger),
-            Held::Exclusive(ledger) => Some(ledger),
+        match &self.guard {
+            LedgerGuard::Unneeded => None,
+            LedgerGuard::Shared(ledger, _) => Some(ledger),
+            LedgerGuard::Exclusive(ledger) => Some(ledger),
         }
     }
 
@@ -142,8 +142,8 @@ impl QuotaLock<'_> {
                     None => continue,
                 },
             };
-            let Some(held) = typed_ref::<ResourceQuota>(&*quota) else { continue };
-            let charged = quota::charge(held, &write).map_err(|why| attributes.forbidden(&why.to_string()))?;
+            let Some(typed) = typed_ref::<ResourceQuota>(&*quota) else { continue };
+            let charged = quota::charge(typed, &write).map_err(|why| attributes.forbidden(&why.to_string()))?;
             let Some(used) = charged else { continue };
             if let Some(quota) = typed_mut::<ResourceQuota>(&mut *quota) {
                 quota.status.get_or_insert_default().used = Some(used.to_api());
@@ -159,18 +159,18 @@ impl QuotaLock<'_> {
 impl Admission {
     /// Locks the quotas that a write may be charged to.
     pub(crate) async fn lock_quotas(&self, attributes: &Attributes<'_>) -> QuotaLock<'_> {
-        QuotaLock { admission: self, held: self.lock_ledger(attributes).await }
+        QuotaLock { admission: self, guard: self.lock_ledger(attributes).await }
     }
 
-    async fn lock_ledger(&self, attributes: &Attributes<'_>) -> Held {
+    async fn lock_ledger(&self, attributes: &Attributes<'_>) -> LedgerGuard {
         let Some(((namespace, _), served)) = charged_resource(attributes).zip(self.resource_quotas.as_ref()) else {
-            return Held::Unneeded;
+            return LedgerGuard::Unneeded;
         };
         if self.storage.cache.list(served, &format!("{namespace}/")).items.is_empty() {
-            return Held::Unneeded;
+            return LedgerGuard::Unneeded;
         }
         let lock = self.quota_locks.of(namespace);
-        Held::Shared(Arc::clone(&lock).read_owned().await, lock)
+        LedgerGuard::Shared(Arc::clone(&lock).read_owned().await, lock)
     }
 }
 

@@ -189,10 +189,10 @@ impl<'a> Review<'a> {
     /// Builds and caches a document. `other` says whether the objects have a kind of their own.
     fn keep(&mut self, version: usize, mut object: Value, old_object: Value, other: bool) -> Arc<Document> {
         // The stored form of a new object has no resource version. Clients see the one it replaces.
-        if let Some(held) = self.attributes.old.and_then(|old| old.meta().resource_version.as_ref())
+        if let Some(stored) = self.attributes.old.and_then(|old| old.meta().resource_version.as_ref())
             && let Some(meta) = object.get_mut("metadata").and_then(Value::as_object_mut)
         {
-            meta.insert("resourceVersion".to_owned(), held.as_str().into());
+            meta.insert("resourceVersion".to_owned(), stored.as_str().into());
         }
         let found = self.request.versions.get(version);
         let mut request = found.map(|found| self.request.to_value(found)).unwrap_or_default();

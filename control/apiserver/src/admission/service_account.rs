@@ -104,9 +104,9 @@ fn refusal_of_mirror(pod: &Pod) -> Option<&'static str> {
 
 /// Mounts the token's volume in each container that mounts nothing at the same path.
 fn mount(spec: &mut PodSpec, make_name: impl FnOnce(&str) -> String) {
-    let held = spec.volumes.iter().flatten().find(|volume| volume.name.starts_with(VOLUME_PREFIX));
-    let held = held.map(|volume| volume.name.clone());
-    let name = held.clone().unwrap_or_else(|| make_name(VOLUME_PREFIX));
+    let current = spec.volumes.iter().flatten().find(|volume| volume.name.starts_with(VOLUME_PREFIX));
+    let current = current.map(|volume| volume.name.clone());
+    let name = current.clone().unwrap_or_else(|| make_name(VOLUME_PREFIX));
     let mut needed = false;
     for container in spec.init_containers.iter_mut().flatten().chain(&mut spec.containers) {
         let mounts = container.volume_mounts.get_or_insert_default();
@@ -120,7 +120,7 @@ fn mount(spec: &mut PodSpec, make_name: impl FnOnce(&str) -> String) {
             });
         }
     }
-    if needed && held.is_none() {
+    if needed && current.is_none() {
         let projected = ProjectedVolumeSource {
             default_mode: Some(MODE),
             sources: Some(sources()),

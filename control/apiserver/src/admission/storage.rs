@@ -54,7 +54,7 @@ pub(super) fn protect(_: &Admission, attributes: &Attributes<'_>, object: &mut d
     ] {
         if attributes.is_for(group, plural) {
             let finalizers = object.meta_mut().finalizers.get_or_insert_default();
-            if finalizers.iter().all(|held| held != finalizer) {
+            if finalizers.iter().all(|it| it != finalizer) {
                 finalizers.push(finalizer.to_owned());
             }
         }

@@ -125,7 +125,12 @@ impl Prober {
                     self.report(remote, "True", "Passed", "all checks passed").await
                 }
                 Err(Unavailable { reason, message }) => {
-                    if self.aggregator.remotes.find(&remote.group, &remote.version).is_some_and(|held| held.available) {
+                    if self
+                        .aggregator
+                        .remotes
+                        .find(&remote.group, &remote.version)
+                        .is_some_and(|remote| remote.available)
+                    {
                         crate::metrics::count_unavailable(&remote.name, reason);
                     }
                     self.report(remote, "False", reason, &message).await
@@ -193,18 +198,18 @@ impl Prober {
         let list = list.ok_or_else(|| format!("bad status from {}{root}: 404", remote.server.url()))?;
         let index = self.document(remote, "/openapi/v3").await;
         let mut document = Document::new(&list, index.as_ref().ok().and_then(Option::as_ref), &root);
-        let held = self.aggregator.last_document(&remote.name).map(|held| held.openapi.clone());
+        let previous = self.aggregator.last_document(&remote.name).map(|it| it.openapi.clone());
         if index.is_err() {
-            document.openapi.v3 = held.as_ref().and_then(|held| held.v3.clone());
+            document.openapi.v3 = previous.as_ref().and_then(|it| it.v3.clone());
         }
-        match held {
+        match previous {
             // An unchanged hash in the URL means an unchanged document.
-            Some(held) if held.v2.is_some() && held.v3.is_some() && held.v3 == document.openapi.v3 => {
-                document.openapi = held;
+            Some(previous) if previous.v2.is_some() && previous.v3.is_some() && previous.v3 == document.openapi.v3 => {
+                document.openapi = previous;
             }
-            _ => match (self.document(remote, "/openapi/v2").await, held) {
+            _ => match (self.document(remote, "/openapi/v2").await, previous) {
                 // The old hash stays too, so that the next probe tries again.
-                (Err(_), Some(held)) if held.v2.is_some() => document.openapi = held,
+                (Err(_), Some(previous)) if previous.v2.is_some() => document.openapi = previous,
                 (v2, _) => document.openapi.v2 = v2.ok().flatten().map(Arc::new),
             },
         }
@@ -274,8 +279,8 @@ fn lacking(missing: &Missing, namespace: &str, name: &str, port: u16) -> Unavail
 
 fn set_available(object: &mut APIService, status: &str, reason: &str, message: &str) {
     let conditions = object.status.get_or_insert_default().conditions.get_or_insert_default();
-    let held = conditions.iter().find(|condition| condition.type_ == "Available" && condition.status == status);
-    let since = held.and_then(|held| held.last_transition_time.clone()).unwrap_or_else(|| Time(Timestamp::now()));
+    let previous = conditions.iter().find(|condition| condition.type_ == "Available" && condition.status == status);
+    let since = previous.and_then(|it| it.last_transition_time.clone()).unwrap_or_else(|| Time(Timestamp::now()));
     let condition = APIServiceCondition {
         type_: "Available".to_owned(),
         status: status.to_owned(),
@@ -284,7 +289,7 @@ fn set_available(object: &mut APIService, status: &str, reason: &str, message: &
         last_transition_time: Some(since),
     };
     match conditions.iter_mut().find(|condition| condition.type_ == "Available") {
-        Some(held) => *held = condition,
+        Some(previous) => *previous = condition,
         None => conditions.push(condition),
     }
 }

@@ -284,10 +284,10 @@ impl ServiceAccountTokens {
         let secret = self.secrets.as_ref().and_then(|served| cache.get(served, &key));
         let secret = secret.and_then(|found| skep_codec::from_slice(found.bytes()).ok());
         let secret: k8s_openapi::api::core::v1::Secret = secret.ok_or_else(invalidated)?;
-        let held = secret.data.as_ref().and_then(|data| data.get("token"));
-        let previous = secret.metadata.annotations.as_ref().and_then(|held| held.get(PREVIOUS_TOKEN_ANNOTATION));
+        let stored = secret.data.as_ref().and_then(|data| data.get("token"));
+        let previous = secret.metadata.annotations.as_ref().and_then(|it| it.get(PREVIOUS_TOKEN_ANNOTATION));
         let is_previous = || previous.is_some_and(|hash| *hash == skep_https::sha256_hex(token.as_bytes()));
-        if held.is_some_and(|held| held.0 == token.as_bytes()) || is_previous() { Ok(()) } else { Err(invalidated()) }
+        if stored.is_some_and(|it| it.0 == token.as_bytes()) || is_previous() { Ok(()) } else { Err(invalidated()) }
     }
 
     /// The OpenID discovery document or the key set at a path, with its media type. Others verify
@@ -315,11 +315,11 @@ impl ServiceAccountTokens {
 }
 
 /// The requested audiences that the token has. There must be at least one.
-fn accepted(held: &[String], wanted: &[String]) -> Result<Vec<String>, String> {
-    let good: Vec<String> = held.iter().filter(|held| wanted.contains(held)).cloned().collect();
+fn accepted(audiences: &[String], wanted: &[String]) -> Result<Vec<String>, String> {
+    let good: Vec<String> = audiences.iter().filter(|it| wanted.contains(it)).cloned().collect();
     if good.is_empty() {
-        let [held, wanted] = [held, wanted].map(|list| format!("{list:?}").replace(", ", " "));
-        return Err(format!("token audiences {held} is invalid for the target audiences {wanted}"));
+        let [audiences, wanted] = [audiences, wanted].map(|list| format!("{list:?}").replace(", ", " "));
+        return Err(format!("token audiences {audiences} is invalid for the target audiences {wanted}"));
     }
     Ok(good)
 }

@@ -32,13 +32,13 @@ pub(crate) fn check_grant(
     let author = Author { authorizers, user, namespace: new.meta().namespace.as_deref() };
     let name = new.meta().name.as_deref().unwrap_or_default();
     if let Some(role) = typed_ref::<Role>(new) {
-        let held = old.and_then(typed_ref::<Role>);
-        let same = held.is_some_and(|held| held.rules == role.rules);
+        let current = old.and_then(typed_ref::<Role>);
+        let same = current.is_some_and(|it| it.rules == role.rules);
         return author.writes_role("roles", name, role.rules.as_deref(), same);
     }
     if let Some(role) = typed_ref::<ClusterRole>(new) {
-        let held = old.and_then(typed_ref::<ClusterRole>);
-        let same = held.is_some_and(|held| held.rules == role.rules && held.aggregation_rule == role.aggregation_rule);
+        let current = old.and_then(typed_ref::<ClusterRole>);
+        let same = current.is_some_and(|it| it.rules == role.rules && it.aggregation_rule == role.aggregation_rule);
         if role.aggregation_rule.is_some() && !same && !author.may_escalate("clusterroles", name) {
             // An aggregation rule may select any role, so its author needs all permissions.
             author.covers(&everything())?;
@@ -46,13 +46,13 @@ pub(crate) fn check_grant(
         return author.writes_role("clusterroles", name, role.rules.as_deref(), same);
     }
     if let Some(binding) = typed_ref::<RoleBinding>(new) {
-        let held = old.and_then(typed_ref::<RoleBinding>);
-        let same = held.is_some_and(|held| held.role_ref == binding.role_ref && held.subjects == binding.subjects);
+        let current = old.and_then(typed_ref::<RoleBinding>);
+        let same = current.is_some_and(|it| it.role_ref == binding.role_ref && it.subjects == binding.subjects);
         return author.writes_binding(&binding.role_ref, same);
     }
     if let Some(binding) = typed_ref::<ClusterRoleBinding>(new) {
-        let held = old.and_then(typed_ref::<ClusterRoleBinding>);
-        let same = held.is_some_and(|held| held.role_ref == binding.role_ref && held.subjects == binding.subjects);
+        let current = old.and_then(typed_ref::<ClusterRoleBinding>);
+        let same = current.is_some_and(|it| it.role_ref == binding.role_ref && it.subjects == binding.subjects);
         return author.writes_binding(&binding.role_ref, same);
     }
     Ok(())
@@ -110,8 +110,8 @@ impl Author<'_> {
 
     /// Checks that the author has all permissions in `rules`. The error lists the missing ones.
     fn covers(&self, rules: &[PolicyRule]) -> Result<(), GrantError> {
-        let (held, unknown) = self.authorizers.rules(self.user, self.namespace);
-        let missing = skep_rbac::missing_rules(&held, rules);
+        let (granted, unknown) = self.authorizers.rules(self.user, self.namespace);
+        let missing = skep_rbac::missing_rules(&granted, rules);
         if missing.is_empty() {
             return Ok(());
         }

@@ -38,16 +38,16 @@ struct Graph {
 impl Graph {
     fn remove_pod(&mut self, key: &str) {
         let Some((node, references)) = self.pods.remove(key) else { return };
-        let Some(held) = self.nodes.get_mut(&node) else { return };
+        let Some(current) = self.nodes.get_mut(&node) else { return };
         for reference in references {
-            if let Some(count) = held.get_mut(&reference) {
+            if let Some(count) = current.get_mut(&reference) {
                 *count -= 1;
                 if *count == 0 {
-                    held.remove(&reference);
+                    current.remove(&reference);
                 }
             }
         }
-        if held.is_empty() {
+        if current.is_empty() {
             self.nodes.remove(&node);
         }
     }
@@ -57,9 +57,9 @@ impl Graph {
         let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).filter(|node| !node.is_empty());
         let Some(node) = node else { return };
         let references = granted(pod);
-        let held = self.nodes.entry(node.clone()).or_default();
+        let current = self.nodes.entry(node.clone()).or_default();
         for reference in &references {
-            *held.entry(reference.clone()).or_default() += 1;
+            *current.entry(reference.clone()).or_default() += 1;
         }
         self.pods.insert(key.to_owned(), (node, references));
     }
@@ -88,17 +88,18 @@ impl Graph {
         if kind == "pods" {
             return self.pods.get(key).is_some_and(|(own, _)| own == node);
         }
-        let Some(held) = self.nodes.get(node) else { return false };
+        let Some(references) = self.nodes.get(node) else { return false };
         if kind == "persistentvolumes" {
-            return self.claims.get(key).is_some_and(|claim| held.contains_key(&(CLAIMS, claim.clone())));
+            return self.claims.get(key).is_some_and(|claim| references.contains_key(&(CLAIMS, claim.clone())));
         }
         let Some(known) = KINDS.iter().find(|known| **known == kind) else { return false };
-        held.contains_key(&(known, key.to_owned())) || (kind == "secrets" && self.is_volume_secret(held, key))
+        references.contains_key(&(known, key.to_owned()))
+            || (kind == "secrets" && self.is_volume_secret(references, key))
     }
 
     /// Whether a node needs the Secret for a volume of its pods.
-    fn is_volume_secret(&self, held: &HashMap<Reference, usize>, key: &str) -> bool {
-        let claims = held.keys().filter(|(kind, _)| *kind == CLAIMS);
+    fn is_volume_secret(&self, references: &HashMap<Reference, usize>, key: &str) -> bool {
+        let claims = references.keys().filter(|(kind, _)| *kind == CLAIMS);
         let mut volumes = claims.filter_map(|(_, claim)| self.volumes.get(claim)).flat_map(HashMap::values);
         volumes.any(|secrets| secrets.iter().any(|secret| secret == key))
     }

@@ -81,7 +81,7 @@ impl Installed {
             };
             let Some(name) = name(key) else { continue };
             let alike = match (self.0.get(&name), &now) {
-                (Some(before), Some(now)) => catch(|| skep_crd::serves_alike(before, now)).unwrap_or(false),
+                (Some(before), Some(now)) => catch(|| skep_crd::serves_same_api(before, now)).unwrap_or(false),
                 (None, None) => true,
                 _ => false,
             };

@@ -108,11 +108,11 @@ fn service_cidr(options: &Options) -> ServiceCIDR {
 }
 
 /// An older cluster keeps its ranges, but can get one of the other family.
-fn repair_service_cidr(held: &ServiceCIDR, wanted: &ServiceCIDR) -> Repair<ServiceCIDR> {
+fn repair_service_cidr(current: &ServiceCIDR, wanted: &ServiceCIDR) -> Repair<ServiceCIDR> {
     let cidrs = |object: &ServiceCIDR| object.spec.clone().and_then(|spec| spec.cidrs).unwrap_or_default();
-    match (cidrs(held).as_slice(), cidrs(wanted).as_slice()) {
+    match (cidrs(current).as_slice(), cidrs(wanted).as_slice()) {
         ([one], [first, _]) if one == first => {
-            Repair::Update(ServiceCIDR { spec: wanted.spec.clone(), ..held.clone() })
+            Repair::Update(ServiceCIDR { spec: wanted.spec.clone(), ..current.clone() })
         }
         _ => Repair::Nothing,
     }

@@ -154,10 +154,10 @@ impl Peers {
 
     fn observe(&self, state: &mut State) -> Others {
         let (now, own) = (Instant::now(), self.key());
-        let held = self.writer.storage.cache.list(&self.leases, &format!("{NAMESPACE}/{PREFIX}")).items;
-        state.seen.retain(|key, _| held.iter().any(|lease| lease.key == *key));
+        let current = self.writer.storage.cache.list(&self.leases, &format!("{NAMESPACE}/{PREFIX}")).items;
+        state.seen.retain(|key, _| current.iter().any(|lease| lease.key == *key));
         let mut others = Others::default();
-        for lease in held.into_iter().filter(|lease| *lease.key != *own) {
+        for lease in current.into_iter().filter(|lease| *lease.key != *own) {
             let annotations = lease.typed::<Lease>().and_then(|lease| lease.metadata.annotations.as_ref());
             let address = annotations.and_then(|annotations| annotations.get(ADDRESS)?.parse().ok());
             let Some(address) = address else { continue };
@@ -253,14 +253,14 @@ impl Peers {
         let Some(served) = Served::find(&registry, T::GROUP, T::VERSION, T::URL_PATH_SEGMENT) else { return Ok(()) };
         let options = WriteOptions::by_server();
         // The object with the right addresses. `None` if it is up to date.
-        let changed = |held: &T| {
-            let listed = held.addresses(service.port);
+        let changed = |it: &T| {
+            let listed = it.addresses(service.port);
             let wanted = listed.intersection(live).copied().chain(own).collect();
-            (listed != wanted).then(|| T::listing(held.metadata().clone(), &wanted, service))
+            (listed != wanted).then(|| T::listing(it.metadata().clone(), &wanted, service))
         };
         let target = Target { namespace: Some(service.namespace.to_owned()), name: service.name.to_owned(), served };
-        let held = self.writer.storage.cache.get(&target.served, &target.key());
-        let Some(held) = held else {
+        let stored = self.writer.storage.cache.get(&target.served, &target.key());
+        let Some(stored) = stored else {
             let Some(own) = own else { return Ok(()) };
             let metadata = ObjectMeta { name: Some(target.name.clone()), ..ObjectMeta::default() };
             let new = Box::new(TypedObject(T::listing(metadata, &BTreeSet::from([own]), service)));
@@ -271,7 +271,7 @@ impl Peers {
                 _ => Err(error),
             });
         };
-        if held.typed::<T>().is_some_and(|held| changed(held).is_none()) {
+        if stored.typed::<T>().is_some_and(|it| changed(it).is_none()) {
             return Ok(());
         }
         let mut change = |_: &Cached, old: &dyn Object| {

@@ -83,7 +83,7 @@ enum Name {
 /// The cached documents.
 #[derive(Default)]
 pub(crate) struct Documents {
-    held: Mutex<HashMap<Name, Arc<Document>>>,
+    cache: Mutex<HashMap<Name, Arc<Document>>>,
 }
 
 impl Documents {
@@ -153,8 +153,8 @@ impl Documents {
     /// The current document. Only one is made at a time.
     fn get(&self, registry: &Registry, remotes: &[OpenApi], name: &Name) -> Result<Option<Arc<Document>>, ApiError> {
         let sources = sources(registry, remotes, name);
-        let mut held = self.held.lock();
-        if let Some(document) = held.get(name).filter(|document| document.sources == sources) {
+        let mut cache = self.cache.lock();
+        if let Some(document) = cache.get(name).filter(|document| document.sources == sources) {
             return Ok(Some(Arc::clone(document)));
         }
         let content = match name {
@@ -162,14 +162,14 @@ impl Documents {
             Name::V2 | Name::V2Protobuf => Some(v2::document(registry, remotes)),
         };
         let Some(content) = content else {
-            held.remove(name);
+            cache.remove(name);
             return Ok(None);
         };
         let json = content.to_string();
         let hash = hash(json.as_bytes());
         let bytes = if *name == Name::V2Protobuf { skep_schema::encode_v2(&content) } else { json.into_bytes() };
         let document = Arc::new(Document::new(sources, hash, &bytes).map_err(internal)?);
-        held.insert(name.clone(), Arc::clone(&document));
+        cache.insert(name.clone(), Arc::clone(&document));
         Ok(Some(document))
     }
 }

@@ -33,9 +33,9 @@ where
 {
     let (file, parsed) = ConfigFile::read(path, &parse)?;
     let live = Arc::new(ArcSwap::from_pointee(parsed));
-    let held = Arc::clone(&live);
+    let shared = Arc::clone(&live);
     file.follow(stop, parse, move |parsed| {
-        held.store(Arc::new(parsed));
+        shared.store(Arc::new(parsed));
         std::future::ready(())
     });
     Ok(live)

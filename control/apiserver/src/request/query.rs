@@ -99,7 +99,7 @@ impl Query {
 
     /// The values of a list parameter.
     pub(crate) fn all(&self, key: &str) -> impl Iterator<Item = &str> {
-        self.lists.iter().filter(move |(held, _)| held == key).map(|(_, value)| value.as_str())
+        self.lists.iter().filter(move |(it, _)| it == key).map(|(_, value)| value.as_str())
     }
 
     /// The name in a field selector that selects a single object.

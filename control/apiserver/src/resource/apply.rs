@@ -104,9 +104,9 @@ impl ApplyRequest {
     /// Merges the configuration into the existing object.
     fn merged(&self, target: &Target, part: Part, old: Option<&dyn Object>) -> Result<Box<dyn Object>, ApiError> {
         let failed = |why: String| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "", why);
-        let held = old.and_then(|old| old.meta().managed_fields.as_deref()).unwrap_or_default();
+        let stored = old.and_then(|old| old.meta().managed_fields.as_deref()).unwrap_or_default();
         let mut managers =
-            Managers::decode(held).map_err(|error| failed(format!("failed to decode managed fields: {error}")))?;
+            Managers::decode(stored).map_err(|error| failed(format!("failed to decode managed fields: {error}")))?;
         let live = old.map_or_else(|| Value::Object(Map::new()), write::without_managed_fields);
         let config = part_of(target, part, &self.config);
         let writer = skep_apply::Writer {

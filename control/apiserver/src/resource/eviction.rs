@@ -53,7 +53,7 @@ pub(super) async fn evict(
     if !can_ignore_pdb(pod) {
         match budget(writer, target, pod)? {
             // The pod is evicted outside the budget. This must still hold when it is deleted.
-            Some((_, held)) if can_evict_unhealthy(&held, pod) => pin_version(&mut options, &current),
+            Some((_, existing)) if can_evict_unhealthy(&existing, pod) => pin_version(&mut options, &current),
             Some((budget, _)) => consume_disruption(writer, &write_options, &budget, &target.name).await?,
             None => {}
         }
@@ -103,8 +103,8 @@ async fn consume_disruption(
 ) -> Result<(), ApiError> {
     let mut change = |_: &Cached, old: &dyn Object| {
         let mut new = old.clone_object();
-        let held = typed_mut::<PodDisruptionBudget>(&mut *new).ok_or_else(ApiError::no_such_path)?;
-        check_and_decrement(held, pod, Timestamp::now()).map_err(|refusal| refused(&budget.name, refusal))?;
+        let current = typed_mut::<PodDisruptionBudget>(&mut *new).ok_or_else(ApiError::no_such_path)?;
+        check_and_decrement(current, pod, Timestamp::now()).map_err(|refusal| refused(&budget.name, refusal))?;
         Ok(new)
     };
     write::update(writer, write_options, budget, Part::Server, &mut change).await.map(drop)

@@ -228,13 +228,13 @@ async fn rules(context: &Context<'_>, user: &UserInfo, object: &mut dyn Object) 
         return Err(ApiError::bad_request("no namespace on request"));
     }
     context.writer.storage.catch_up().await?;
-    let (held, missing) = context.authorizers.rules(user, Some(&namespace));
+    let (granted, missing) = context.authorizers.rules(user, Some(&namespace));
     let mut errors: Vec<String> = missing_text(&missing).into_iter().collect();
     if user.node().is_some() {
         errors.push("node authorizer does not support user rule resolution".to_owned());
     }
     let (mut resource_rules, mut non_resource_rules) = (Vec::new(), Vec::new());
-    for rule in held {
+    for rule in granted {
         if rule.resources.iter().flatten().next().is_some() {
             resource_rules.push(ResourceRule {
                 api_groups: rule.api_groups,

@@ -53,10 +53,10 @@ pub(super) async fn create(
     let mut request = admit_posted(context.writer, &options, target, request).await?;
     let account: MetadataOnly = skep_codec::from_slice(account.bytes()).map_err(|error| ApiError::internal(&error))?;
     check_identity(&request, target)?;
-    let held = account.metadata.uid.as_deref().unwrap_or_default();
-    if let Some(given) = request.metadata.uid.as_deref().filter(|given| !given.is_empty() && *given != held) {
+    let stored = account.metadata.uid.as_deref().unwrap_or_default();
+    if let Some(given) = request.metadata.uid.as_deref().filter(|given| !given.is_empty() && *given != stored) {
         let why =
-            format!("the UID in the token request ({given}) does not match the UID of the service account ({held})");
+            format!("the UID in the token request ({given}) does not match the UID of the service account ({stored})");
         return Err(ApiError::conflict(&target.served, &target.name, &why));
     }
     let audiences = context.tokens.accounts.audiences();

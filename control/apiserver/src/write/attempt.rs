@@ -152,10 +152,10 @@ async fn store(
     }
     writer.admission.validate(&attributes, Some(new)).await?;
 
-    let mut held = attributes.old.map(|old| strategy.claims(old)).unwrap_or_default();
-    let count = held.len();
+    let mut old_claims = attributes.old.map(|old| strategy.claims(old)).unwrap_or_default();
+    let count = old_claims.len();
     // Clients can delete an IPAddress while its Service lives.
-    held.retain(|claim| storage.cache.holder(claim).is_some());
+    old_claims.retain(|claim| storage.cache.holder(claim).is_some());
     if let Some(Stored { cached, .. }) = stored.as_ref()
         && cached.is_same(&encoded.encoded)
         && !cached.stale
@@ -165,11 +165,11 @@ async fn store(
             .await
             .map_err(|error| store_error(&error))?
         && !deletes_during_update(target, new)
-        && held.len() == count
+        && old_claims.len() == count
     {
         return Ok(Attempt::Written(Arc::clone(cached)));
     }
-    let attempt = commit(writer, &attributes, current, new, &encoded, &held).await?;
+    let attempt = commit(writer, &attributes, current, new, &encoded, &old_claims).await?;
     if part == Part::Main && matches!(attempt, Attempt::Written(_)) {
         match options.request.dry_run {
             true => writer.admission.advise(&attributes, new).await,
@@ -211,14 +211,15 @@ fn check(
     Ok(encoded)
 }
 
-/// Charges quotas, and stores everything in one transaction. `held` has the old object's claims.
+/// Charges quotas, and stores everything in one transaction. `old_claims` has the old object's
+/// claims.
 async fn commit(
     writer: &Writer,
     attributes: &Attributes<'_>,
     current: Option<&Cached>,
     new: &dyn Object,
     encoded: &Arc<EncodedObject>,
-    held: &[Claim],
+    old_claims: &[Claim],
 ) -> Result<Attempt, ApiError> {
     let (storage, target) = (&*writer.storage, attributes.target);
     let removes = deletes_during_update(target, new);
@@ -241,7 +242,7 @@ async fn commit(
             target,
             expected: current.map_or(0, |current| current.revision),
             object: value.clone().map(|value| (encoded, value)),
-            claims: ClaimChange::between(held, &claims),
+            claims: ClaimChange::between(old_claims, &claims),
             also: charges.puts(),
             namespace: writer.admission.namespace(attributes)?,
         };
@@ -271,9 +272,9 @@ fn validate(target: &Target, part: Part, new: &dyn Object, old: Option<&dyn Obje
     let mut errors = skep_registry::validate_metadata(new.meta(), target.served.scope, &**strategy);
     if let Some(old) = old.filter(|_| part == Part::Status && !errors.is_empty()) {
         // Stored metadata that is invalid must not block the status.
-        let [held, kept] =
+        let [had, kept] =
             [old, new].map(Object::meta).map(|it| (&it.labels, &it.annotations, &it.finalizers, &it.owner_references));
-        if held == kept {
+        if had == kept {
             errors.clear();
         }
     }
@@ -289,13 +290,13 @@ fn validate(target: &Target, part: Part, new: &dyn Object, old: Option<&dyn Obje
 /// Whether an update does nothing but remove finalizers. This is always valid, so that an object
 /// that today's rules refuse cannot block the deletion of its namespace.
 fn only_removes_finalizers(new: &dyn Object, old: &dyn Object) -> bool {
-    let [kept, held] = [new, old].map(|object| object.meta().finalizers.iter().flatten().collect::<HashSet<_>>());
+    let [kept, had] = [new, old].map(|object| object.meta().finalizers.iter().flatten().collect::<HashSet<_>>());
     let mut restored = new.clone_object();
     let meta = restored.meta_mut();
     meta.finalizers.clone_from(&old.meta().finalizers);
     meta.managed_fields.clone_from(&old.meta().managed_fields);
     meta.resource_version.clone_from(&old.meta().resource_version);
-    kept.len() < held.len() && kept.is_subset(&held) && restored.to_value() == old.to_value()
+    kept.len() < had.len() && kept.is_subset(&had) && restored.to_value() == old.to_value()
 }
 
 /// The object that would have been created, without a resource version. `None` if the name is in

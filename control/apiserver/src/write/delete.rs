@@ -73,12 +73,12 @@ pub(crate) async fn delete(
             true => None,
             false => Some(writer.storage.converter.to_stored(&target.served, &written.encoded).await?),
         };
-        let held = if removes { target.served.strategy.claims(&*old) } else { Vec::new() };
+        let old_claims = if removes { target.served.strategy.claims(&*old) } else { Vec::new() };
         let commit = Commit {
             target,
             expected: current.revision,
             object: value.map(|value| (&written, value)),
-            claims: ClaimChange::between(&held, &[]),
+            claims: ClaimChange::between(&old_claims, &[]),
             also: &[],
             namespace: None,
         };
@@ -125,13 +125,13 @@ fn before_delete(target: &Target, object: &mut dyn Object, options: &DeleteOptio
     // The garbage collector does not watch Events, and would never remove its finalizer from one.
     let is_event = target.served.plural == "events" && target.served.definition.is_none();
     set_finalizers(object.meta_mut(), propagation.filter(|_| !is_event));
-    let held = object.meta().finalizers.as_ref().is_some_and(|f| !f.is_empty())
+    let has_finalizers = object.meta().finalizers.as_ref().is_some_and(|f| !f.is_empty())
         || !strategy.spec_finalizers(object).is_empty();
     if object.meta().deletion_timestamp.is_some() {
-        return if held { Step::Update } else { Step::Remove };
+        return if has_finalizers { Step::Update } else { Step::Remove };
     }
     let grace = strategy.grace_period_seconds(object, options.grace_period_seconds).max(0);
-    let step = if grace == 0 && !held { Step::Remove } else { Step::Update };
+    let step = if grace == 0 && !has_finalizers { Step::Remove } else { Step::Update };
     // The response shows the grace period of a pod, even if it is 0.
     if matches!(step, Step::Remove) && !(target.served.group.is_empty() && target.served.plural == "pods") {
         return step;
@@ -153,8 +153,8 @@ fn shorten(meta: &mut ObjectMeta, requested: Option<i64>, period: i64) -> Step {
         *end = end.checked_sub(SignedDuration::from_secs(period - requested)).unwrap_or(*end);
     }
     meta.deletion_grace_period_seconds = Some(requested);
-    let held = meta.finalizers.as_ref().is_some_and(|f| !f.is_empty());
-    if requested == 0 && !held { Step::Remove } else { Step::Update }
+    let has_finalizers = meta.finalizers.as_ref().is_some_and(|f| !f.is_empty());
+    if requested == 0 && !has_finalizers { Step::Remove } else { Step::Update }
 }
 
 /// The default propagation policy. A policy's finalizer on the object takes precedence.

@@ -72,32 +72,32 @@ pub(super) struct Update<'a> {
     pub old: &'a dyn Object,
     pub new: &'a dyn Object,
     /// The stored managed fields. They are taken if they stay as they are.
-    pub held: &'a mut ManagedFields,
+    pub recorded: &'a mut ManagedFields,
     /// The managed fields that the client sent.
     pub given: ManagedFields,
 }
 
 /// Managed fields after an update.
 pub(super) fn after_update(options: &WriteOptions, target: &Target, part: Part, update: Update<'_>) -> ManagedFields {
-    let Update { old, new, held, given } = update;
+    let Update { old, new, recorded, given } = update;
     let name = match &options.field_manager {
         FieldManager::Named(name) => name,
         FieldManager::Applied => return given,
-        FieldManager::Untracked => return held.take(),
+        FieldManager::Untracked => return recorded.take(),
     };
     // Clients can set managed fields only through the main object.
-    let given = given.filter(|given| options.request.subresource.is_empty() && Some(given) != held.as_ref());
+    let given = given.filter(|given| options.request.subresource.is_empty() && Some(given) != recorded.as_ref());
     if given.as_deref().is_some_and(is_reset) {
         return None;
     }
     let (before, after) = (old.to_value(), new.to_value());
     let changed = before != after;
-    let given = given.filter(|entries| entries.len() <= GIVEN_MANAGERS_MAX.max(held.as_ref().map_or(0, Vec::len)));
+    let given = given.filter(|entries| entries.len() <= GIVEN_MANAGERS_MAX.max(recorded.as_ref().map_or(0, Vec::len)));
     let given = given.and_then(|entries| Managers::decode(&entries).ok()).filter(|managers| !managers.is_empty());
     let mut managers = match given {
         Some(managers) => managers,
-        None if changed => Managers::decode(held.as_deref().unwrap_or_default()).unwrap_or_default(),
-        None => return held.take(),
+        None if changed => Managers::decode(recorded.as_deref().unwrap_or_default()).unwrap_or_default(),
+        None => return recorded.take(),
     };
     // Objects without managed fields get none until somebody uses server-side apply.
     if changed && !managers.is_empty() {

@@ -28,14 +28,14 @@ impl Precedence {
     pub(super) async fn enter(&self, user: &UserInfo, key: Bytes, is_retry: bool) -> Option<Guard> {
         let mut released = {
             let mut retried = self.0.lock();
-            let held = retried.get(&key).and_then(Weak::upgrade);
+            let current = retried.get(&key).and_then(Weak::upgrade);
             if is_retry && user.account().is_system() {
-                let guard = held.unwrap_or_default();
+                let guard = current.unwrap_or_default();
                 retried.retain(|_, guard| guard.strong_count() > 0);
                 retried.insert(key, Arc::downgrade(&guard));
                 return Some(guard);
             }
-            held.filter(|_| !user.account().is_system())?.subscribe()
+            current.filter(|_| !user.account().is_system())?.subscribe()
         };
         drop(tokio::time::timeout(PRECEDENCE_TIMEOUT, released.changed()).await);
         None

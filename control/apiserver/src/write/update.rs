@@ -49,7 +49,7 @@ pub(crate) async fn update(
     part: Part,
     edit: &mut Edit<'_>,
 ) -> Result<Arc<Cached>, ApiError> {
-    let mut update = Update { options, target, part, edit, held: None, given: None, owners: None };
+    let mut update = Update { options, target, part, edit, recorded: None, given: None, owners: None };
     attempt::write(writer, options, part, &mut update).await
 }
 
@@ -59,7 +59,7 @@ struct Update<'a, 'b> {
     part: Part,
     edit: &'a mut Edit<'b>,
     /// The stored managed fields.
-    held: ManagedFields,
+    recorded: ManagedFields,
     /// The managed fields that the client sent.
     given: ManagedFields,
     /// The new managed fields, if they are known before admission.
@@ -68,7 +68,7 @@ struct Update<'a, 'b> {
 
 impl Update<'_, '_> {
     fn track(&mut self, new: &dyn Object, old: &dyn Object) -> ManagedFields {
-        let update = managed_fields::Update { old, new, held: &mut self.held, given: self.given.take() };
+        let update = managed_fields::Update { old, new, recorded: &mut self.recorded, given: self.given.take() };
         managed_fields::after_update(self.options, self.target, self.part, update)
     }
 }
@@ -86,11 +86,11 @@ impl Change for Update<'_, '_> {
         target.served.strategy.default(&mut *old);
         // Only server-side apply reads the managed fields. Other edits would copy them.
         let is_apply = matches!(self.options.field_manager, FieldManager::Applied);
-        let held = old.meta_mut().managed_fields.take_if(|_| !is_apply);
+        let recorded = old.meta_mut().managed_fields.take_if(|_| !is_apply);
         let mut new = (self.edit)(&cached, &*old)?;
         check_preconditions(target, &cached, &*old, &*new)?;
         ensure_namespace(&mut *new, target.namespace.as_deref())?;
-        self.held = held.or_else(|| old.meta_mut().managed_fields.take());
+        self.recorded = recorded.or_else(|| old.meta_mut().managed_fields.take());
         self.given = new.meta_mut().managed_fields.take();
         retain_metadata(target, &mut *new, &*old);
         // For the main object, the client owns the fields as it sent them. For other parts, it owns
@@ -104,7 +104,7 @@ impl Change for Update<'_, '_> {
         prepare(self.target, self.part, &mut **new, &**old);
         let owners = self.owners.take().unwrap_or_else(|| self.track(&**new, &**old));
         new.meta_mut().managed_fields = owners;
-        retain_timestamps(cached, &self.held, &mut **new);
+        retain_timestamps(cached, &self.recorded, &mut **new);
     }
 
     fn conflict(&mut self, _: &Target) -> Result<(), ApiError> {
@@ -121,9 +121,9 @@ fn check_preconditions(target: &Target, current: &Cached, old: &dyn Object, new:
         )));
     }
     let uid = new.meta().uid.as_deref().unwrap_or_default();
-    let held = old.meta().uid.as_deref().unwrap_or_default();
-    if !uid.is_empty() && uid != held {
-        let why = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {held}");
+    let recorded = old.meta().uid.as_deref().unwrap_or_default();
+    if !uid.is_empty() && uid != recorded {
+        let why = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {recorded}");
         return Err(ApiError::conflict(&target.served, &target.name, &why));
     }
     match new.meta().resource_version.as_deref() {
@@ -177,11 +177,11 @@ fn prepare(target: &Target, part: Part, new: &mut dyn Object, old: &dyn Object) 
 
 /// A new timestamp alone in the managed fields does not count as a change.
 fn retain_timestamps(current: &Cached, owners: &ManagedFields, new: &mut dyn Object) {
-    let (Some(held), Some(entries)) = (owners, &new.meta().managed_fields) else { return };
-    if held == entries || !skep_apply::same_but_for_times(held, entries) {
+    let (Some(recorded), Some(entries)) = (owners, &new.meta().managed_fields) else { return };
+    if recorded == entries || !skep_apply::same_but_for_times(recorded, entries) {
         return;
     }
-    let entries = new.meta_mut().managed_fields.replace(held.clone());
+    let entries = new.meta_mut().managed_fields.replace(recorded.clone());
     if !current.is_same(&object::encode(new)) {
         new.meta_mut().managed_fields = entries;
     }

@@ -26,7 +26,7 @@ async fn serve_any() -> Server {
     serve(json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true})).await
 }
 
-async fn create_held(server: &Server, collection: &str, mut object: Value) {
+async fn create_with_finalizer(server: &Server, collection: &str, mut object: Value) {
     object["metadata"]["finalizers"] = json!(["example.com/hold"]);
     let (code, status) = server.json("POST", collection, &object).await;
     assert_eq!(code, 201, "{}", message(&status));
@@ -68,7 +68,7 @@ async fn assert_usable(server: &Server, collection: &str, name: &str) {
 async fn no_write_exceeds_the_depth_of_objects() {
     let server = serve_any().await;
     let path = format!("{FOOS}/a");
-    create_held(&server, FOOS, foo("a", nested(OBJECT_DEPTH_MAX - 1))).await;
+    create_with_finalizer(&server, FOOS, foo("a", nested(OBJECT_DEPTH_MAX - 1))).await;
     let beyond = foo("a", nested(OBJECT_DEPTH_MAX));
     let moved =
         json!([{"op": "add", "path": "/spec/b", "value": {}}, {"op": "move", "from": "/spec/a", "path": "/spec/b/c"}]);
@@ -89,7 +89,7 @@ async fn raw_extensions_have_the_same_limit() {
     let (server, revisions) = (Server::start().await, "/apis/apps/v1/namespaces/default/controllerrevisions");
     let revision = |levels| json!({"metadata": {"name": "a"}, "revision": 1, "data": nested(levels)});
     assert_eq!(server.json("POST", revisions, &revision(OBJECT_DEPTH_MAX)).await.0, 422);
-    create_held(&server, revisions, revision(OBJECT_DEPTH_MAX - 1)).await;
+    create_with_finalizer(&server, revisions, revision(OBJECT_DEPTH_MAX - 1)).await;
     assert_usable(&server, revisions, "a").await;
 }
 
@@ -111,7 +111,7 @@ async fn the_deepest_definition_is_served() {
 async fn the_reserved_key_is_never_stored() {
     let server = serve_any().await;
     let path = format!("{FOOS}/a");
-    create_held(&server, FOOS, foo("a", json!({}))).await;
+    create_with_finalizer(&server, FOOS, foo("a", json!({}))).await;
     let object = foo("a", json!({"a": 1, RESERVED_KEY: 1}));
     let added = json!([{"op": "add", "path": format!("/spec/{RESERVED_KEY}"), "value": 1}]);
     for (_, status) in [
@@ -128,7 +128,7 @@ async fn the_reserved_key_is_never_stored() {
 async fn patches_do_not_grow_an_object_beyond_its_size() {
     let server = serve_any().await;
     let path = format!("{FOOS}/a");
-    create_held(&server, FOOS, foo("a", json!({"a": "a".repeat(OBJECT_BYTES_MAX - 1024)}))).await;
+    create_with_finalizer(&server, FOOS, foo("a", json!({"a": "a".repeat(OBJECT_BYTES_MAX - 1024)}))).await;
     let (code, status) = server.patch(&path, MERGE_PATCH, &json!({"spec": {"b": "b".repeat(1024)}})).await;
     assert_eq!(code, 413, "{}", message(&status));
     assert_usable(&server, FOOS, "a").await;

@@ -22,8 +22,8 @@ fn request(name: &str) -> CertificateSigningRequest {
 }
 
 fn conditions(of: &CertificateSigningRequest) -> Vec<String> {
-    let held = of.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    held.map(|condition| condition.type_.clone()).collect()
+    let current = of.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    current.map(|condition| condition.type_.clone()).collect()
 }
 
 /// `[sig-auth] Certificates API [Privileged:ClusterAdmin] should support CSR API operations`
@@ -55,8 +55,8 @@ async fn certificate_requests_are_approved_signed_and_deleted() {
     let approved = api.patch_subresource("approval", "a", &params, &approve).await.unwrap();
     assert_eq!(conditions(&approved), ["Approved"]);
     let mut status = approved.clone();
-    let held = status.status.as_mut().unwrap().conditions.as_mut().unwrap();
-    held.push(from_value(condition("StatusUpdate")).unwrap());
+    let current = status.status.as_mut().unwrap().conditions.as_mut().unwrap();
+    current.push(from_value(condition("StatusUpdate")).unwrap());
     let status = api.replace_status("a", &PostParams::default(), &status).await.unwrap();
     assert_eq!(conditions(&status), ["Approved", "StatusUpdate"]);
     let more = Patch::Merge(json!({"status": {"conditions": [condition("Approved"), condition("StatusPatch")]}}));

@@ -101,8 +101,8 @@ async fn deleting_a_definition_deletes_its_objects() {
         let created = server.create(FOOS, &foo(name, json!({"size": 3}))).await;
         assert_eq!(created["metadata"]["generation"], 1);
     }
-    let held = json!({"metadata": {"finalizers": ["example.com/hold"]}});
-    server.patch(&format!("{FOOS}/a"), "application/merge-patch+json", &held).await;
+    let with_finalizer = json!({"metadata": {"finalizers": ["example.com/hold"]}});
+    server.patch(&format!("{FOOS}/a"), "application/merge-patch+json", &with_finalizer).await;
     let crd = format!("{CRDS}/foos.example.com");
     let (code, pending) = server.json("DELETE", &crd, &Value::Null).await;
     assert_eq!(code, 200);

@@ -11,9 +11,9 @@ use crate::harness::{Server, config_map, eventually, refusal};
 async fn finalizers_hold_an_object() {
     let server = Server::start().await;
     let maps = server.config_maps();
-    let mut held = config_map("a", "1");
-    held.metadata.finalizers = Some(vec!["example.com/hold".to_owned()]);
-    let created = maps.create(&PostParams::default(), &held).await.unwrap();
+    let mut with_finalizer = config_map("a", "1");
+    with_finalizer.metadata.finalizers = Some(vec!["example.com/hold".to_owned()]);
+    let created = maps.create(&PostParams::default(), &with_finalizer).await.unwrap();
     let pending = maps.delete("a", &DeleteParams::default()).await.unwrap().left().unwrap();
     assert!(pending.metadata.deletion_timestamp.is_some());
     assert_eq!(pending.metadata.uid, created.metadata.uid);

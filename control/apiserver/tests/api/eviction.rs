@@ -56,9 +56,9 @@ async fn evictions_respect_budgets() {
     let (code, answer) = evict(&server, "a", "").await;
     assert_eq!((code, answer["status"].as_str()), (201, Some("Success")), "{answer}");
     assert_eq!(server.code("GET", &format!("{PODS}/a")).await, 404);
-    let (_, held) = server.json("GET", &format!("{BUDGETS}/x"), &Value::Null).await;
-    assert_eq!(held["status"]["disruptionsAllowed"], 0);
-    assert!(held["status"]["disruptedPods"]["a"].is_string(), "{held}");
+    let (_, stored) = server.json("GET", &format!("{BUDGETS}/x"), &Value::Null).await;
+    assert_eq!(stored["status"]["disruptionsAllowed"], 0);
+    assert!(stored["status"]["disruptedPods"]["a"].is_string(), "{stored}");
     assert_eq!(evict(&server, "b", "").await.0, 429);
 
     // A pod that is not ready does not use the budget if enough other pods are healthy. Two budgets

@@ -108,7 +108,7 @@ async fn a_noisy_client_gets_429_and_delays_no_lease_of_a_node() {
     // These take all seats that others lend, and fill their queues.
     let noisy = occupy(&user(&server, "noisy").await, 100);
     let refused = user(&server, "refused").await;
-    let held = occupy(&refused, 1);
+    let occupied = occupy(&refused, 1);
     let full = async {
         loop {
             let answer = get(&refused, "/version").await;
@@ -122,7 +122,7 @@ async fn a_noisy_client_gets_429_and_delays_no_lease_of_a_node() {
     for _ in 0..10 {
         tokio::time::timeout(SOON, leases.get("a")).await.unwrap().unwrap();
     }
-    drop(held);
+    drop(occupied);
     let free = async { while get(&refused, "/version").await.status() != 200 {} };
     tokio::time::timeout(SOON, free).await.unwrap();
     drop(noisy);

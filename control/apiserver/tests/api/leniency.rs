@@ -141,8 +141,8 @@ async fn subresources_report_unknown_fields() {
 #[tokio::test]
 async fn finalize_writes_the_metadata_and_checks_the_finalizers() {
     let (server, path) = (Server::start().await, "/api/v1/namespaces/n");
-    let held = json!({"metadata": {"name": "n", "finalizers": ["example.com/hold"]}});
-    server.create("/api/v1/namespaces", &held).await;
+    let with_finalizer = json!({"metadata": {"name": "n", "finalizers": ["example.com/hold"]}});
+    server.create("/api/v1/namespaces", &with_finalizer).await;
     server.code("DELETE", path).await;
     let invalid = json!({"metadata": {"name": "n"}, "spec": {"finalizers": ["a"]}});
     assert_eq!(server.json("PUT", &format!("{path}/finalize"), &invalid).await.0, 422);

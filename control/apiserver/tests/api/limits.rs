@@ -91,8 +91,8 @@ async fn the_service_accounts_of_a_namespace_share_a_limit_of_watches() {
     };
     // With the WebSocket, these are 10,000.
     let accounts = (0..99).map(|account| open(format!("system:serviceaccount:shop:a{account}"), 101));
-    let held = futures::future::join_all(accounts).await;
-    assert!(held.iter().flatten().all(|watch| watch.status() == StatusCode::OK));
+    let current = futures::future::join_all(accounts).await;
+    assert!(current.iter().flatten().all(|watch| watch.status() == StatusCode::OK));
 
     let one = async |user: &str| open(user.to_owned(), 1).await.remove(0);
     let message = refusal(one("system:serviceaccount:shop:new").await).await;

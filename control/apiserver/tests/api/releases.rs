@@ -55,8 +55,8 @@ async fn a_limit_range_leaves_objects_updatable() {
 async fn an_object_that_outlived_its_namespace_can_lose_its_finalizer() {
     let (server, namespace) = (Server::start().await, "/api/v1/namespaces/n");
     server.create("/api/v1/namespaces", &json!({"metadata": {"name": "n"}})).await;
-    let held = json!({"metadata": {"name": "a", "finalizers": ["example.com/hold"]}});
-    server.create(&format!("{namespace}/configmaps"), &held).await;
+    let with_finalizer = json!({"metadata": {"name": "a", "finalizers": ["example.com/hold"]}});
+    server.create(&format!("{namespace}/configmaps"), &with_finalizer).await;
     server.code("DELETE", namespace).await;
     server.json("PUT", &format!("{namespace}/finalize"), &json!({"metadata": {"name": "n"}, "spec": {}})).await;
     assert_eq!(server.code("GET", namespace).await, 404);

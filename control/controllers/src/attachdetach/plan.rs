@@ -45,7 +45,7 @@ pub(super) struct Plan {
 
 pub(super) fn plan(observed: &Observed) -> Plan {
     let mut plan = Plan::default();
-    let names: BTreeSet<&str> = observed.attached.iter().map(|(held, _)| name(held.as_ref())).collect();
+    let names: BTreeSet<&str> = observed.attached.iter().map(|(it, _)| name(it.as_ref())).collect();
     let mut wanted: BTreeMap<String, &Wanted> = BTreeMap::new();
     for use_ in &observed.wanted {
         if let Some(name) = attachment_name(&use_.volume, &observed.node_name) {
@@ -62,16 +62,16 @@ pub(super) fn plan(observed: &Observed) -> Plan {
         }
         plan.attach.push(new_attachment(attachment, &wanted.volume, &observed.node_name));
     }
-    for (held, volume) in &observed.attached {
-        let attachment = name(held.as_ref());
-        if held.metadata.deletion_timestamp.is_some() || wanted.contains_key(attachment) || !is_ours(attachment) {
+    for (entry, volume) in &observed.attached {
+        let attachment = name(entry.as_ref());
+        if entry.metadata.deletion_timestamp.is_some() || wanted.contains_key(attachment) || !is_ours(attachment) {
             continue;
         }
         let mounted_on =
             observed.node.as_ref().filter(|node| volume.as_ref().is_some_and(|volume| is_in_use(node, volume)));
         match mounted_on.map(|node| lost_at(node)) {
-            None => plan.detach.push(Arc::clone(held)),
-            Some(Some(at)) if at <= observed.now => plan.detach.push(Arc::clone(held)),
+            None => plan.detach.push(Arc::clone(entry)),
+            Some(Some(at)) if at <= observed.now => plan.detach.push(Arc::clone(entry)),
             Some(at) => plan.wake_at = at.or(plan.wake_at),
         }
     }
@@ -165,12 +165,12 @@ mod tests {
         let once = "ReadWriteOnce";
         let attachment = plan(&observed(once, true, false)).attach.pop().unwrap();
         assert_eq!((attachment.spec.attacher.as_str(), attachment.spec.node_name.as_str()), ("d", "n"));
-        let held = (Arc::new(attachment), Some(volume(once)));
+        let attached = (Arc::new(attachment), Some(volume(once)));
         let mut state = observed(once, true, false);
-        state.attached.push(held.clone());
+        state.attached.push(attached.clone());
         assert!(plan(&state).attach.is_empty() && plan(&state).detach.is_empty());
         let mut state = observed(once, false, false);
-        state.attached.push(held);
+        state.attached.push(attached);
         state.node = node(json!(["kubernetes.io/csi/d^h"]));
         assert!(plan(&state).detach.is_empty());
         state.node = node(json!(["kubernetes.io/csi/d^other"]));

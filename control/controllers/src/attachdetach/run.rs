@@ -29,10 +29,10 @@ pub(crate) async fn run(context: Context) {
         drivers: Objects::cluster(&context.informers),
         pods_by_node: pod::by_node(&pods),
         pods_by_claim: pod::by_claim(&pods),
-        by_node: attachments.informer().index("node", |held| vec![held.spec.node_name.clone()]),
+        by_node: attachments.informer().index("node", |it| vec![it.spec.node_name.clone()]),
         by_volume: attachments
             .informer()
-            .index("volume", |held| held.spec.source.persistent_volume_name.iter().cloned().collect()),
+            .index("volume", |it| it.spec.source.persistent_volume_name.iter().cloned().collect()),
         recorder: context.recorder("attachdetach-controller"),
         attachments,
     };
@@ -118,7 +118,7 @@ impl Controller {
             let driver = self.drivers.get(&ObjectKey::new("", driver));
             let is_attached = driver.is_none_or(|driver| driver.spec.attach_required != Some(false));
             let others = self.by_volume.get(name(volume.as_ref()));
-            let is_elsewhere = others.iter().any(|held| held.spec.node_name != node);
+            let is_elsewhere = others.iter().any(|other| other.spec.node_name != node);
             is_attached.then(|| Wanted { volume, pod: Arc::clone(pod), is_elsewhere })
         });
         volumes.collect()
@@ -147,10 +147,10 @@ impl Reconciler for Controller {
     async fn observe(&self, key: &String) -> Result<Option<Observed>, Error> {
         let mut pods = self.pods_by_node.get(key);
         pods.retain(|pod| !pod::is_terminal(pod));
-        let attached = self.by_node.get(key).into_iter().map(|held| {
-            let volume = held.spec.source.persistent_volume_name.as_deref();
+        let attached = self.by_node.get(key).into_iter().map(|it| {
+            let volume = it.spec.source.persistent_volume_name.as_deref();
             let volume = volume.and_then(|volume| self.volumes.get(&ObjectKey::new("", volume)));
-            (held, volume)
+            (it, volume)
         });
         Ok(Some(Observed {
             node_name: key.clone(),

@@ -64,9 +64,9 @@ struct Plan {
 }
 
 fn plan(observed: &Observed) -> Plan {
-    let held = observed.config_map.data.clone().unwrap_or_default();
-    let Some(content) = held.get(CONTENT) else { return Plan { data: None, until: None } };
-    let mut wanted = held.clone();
+    let current = observed.config_map.data.clone().unwrap_or_default();
+    let Some(content) = current.get(CONTENT) else { return Plan { data: None, until: None } };
+    let mut wanted = current.clone();
     wanted.retain(|key, _| !key.starts_with(SIGNATURE));
     let mut until: Option<SignedDuration> = None;
     for token in &observed.tokens {
@@ -79,7 +79,7 @@ fn plan(observed: &Observed) -> Plan {
         until = until.into_iter().chain(left).min();
         wanted.insert(format!("{SIGNATURE}{id}"), sign(content, id, secret));
     }
-    Plan { data: (wanted != held).then_some(wanted), until }
+    Plan { data: (wanted != current).then_some(wanted), until }
 }
 
 /// A JSON Web Signature by HMAC-SHA256 with detached content (RFC 7515, appendix F).

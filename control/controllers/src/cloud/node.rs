@@ -83,8 +83,8 @@ fn addresses(node: &Node, instance: &Instance) -> Vec<NodeAddress> {
     let mut all: Vec<NodeAddress> = provided.iter().map(|ip| address("InternalIP", ip)).collect();
     all.extend(known.map(|one| address(&one.r#type, &one.address)));
     let lacking = ["InternalIP", "Hostname"].map(|kind| all.iter().all(|one| one.type_ != kind).then_some(kind));
-    let held = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    all.extend(held.filter(|one| lacking.contains(&Some(one.type_.as_str()))).cloned());
+    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    all.extend(addresses.filter(|one| lacking.contains(&Some(one.type_.as_str()))).cloned());
     all
 }
 

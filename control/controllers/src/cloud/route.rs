@@ -63,13 +63,13 @@ fn identity(route: &Route) -> (&str, &str) {
     (&route.destination, route.node.as_ref().map_or("", |node| &node.name))
 }
 
-fn plan(nodes: &[Arc<Node>], held: &[Route]) -> Plan {
+fn plan(nodes: &[Arc<Node>], current: &[Route]) -> Plan {
     let mut create: Vec<_> = nodes.iter().map(|node| (ObjectKey::new("", name(node.as_ref())), routes(node))).collect();
     create.retain(|(_, routes)| !routes.is_empty());
     let wanted: BTreeSet<_> = create.iter().flat_map(|(_, routes)| routes).map(identity).collect();
-    let delete = held.iter().filter(|route| !wanted.contains(&identity(route))).cloned().collect();
-    let held: BTreeSet<_> = held.iter().map(identity).collect();
-    create.iter_mut().for_each(|(_, routes)| routes.retain(|route| !held.contains(&identity(route))));
+    let delete = current.iter().filter(|route| !wanted.contains(&identity(route))).cloned().collect();
+    let current: BTreeSet<_> = current.iter().map(identity).collect();
+    create.iter_mut().for_each(|(_, routes)| routes.retain(|route| !current.contains(&identity(route))));
     Plan { delete, create }
 }
 
@@ -79,8 +79,8 @@ fn set_condition(node: &mut Node, is_routed: bool) {
         false => ("True", "NoRouteCreated", "the cloud has not created a route"),
     };
     let conditions = node.status.get_or_insert_default().conditions.get_or_insert_default();
-    if !conditions.iter().any(|held| held.type_ == CONDITION && held.status == status) {
-        conditions.retain(|held| held.type_ != CONDITION);
+    if !conditions.iter().any(|condition| condition.type_ == CONDITION && condition.status == status) {
+        conditions.retain(|condition| condition.type_ != CONDITION);
         conditions.push(NodeCondition {
             type_: CONDITION.to_owned(),
             status: status.to_owned(),
@@ -123,12 +123,12 @@ impl<P: Provider> Reconciler for Controller<P> {
     }
 
     async fn observe(&self, _: &&'static str) -> Result<Option<Self::Observed>, Error> {
-        let held = self.provider.routes().await?;
-        Ok(Some((self.nodes.all(), held)))
+        let routes = self.provider.routes().await?;
+        Ok(Some((self.nodes.all(), routes)))
     }
 
-    fn plan((nodes, held): &Self::Observed) -> Plan {
-        plan(nodes, held)
+    fn plan((nodes, routes): &Self::Observed) -> Plan {
+        plan(nodes, routes)
     }
 
     /// Deletes first, since a pod CIDR may have moved to another node. Continues after failures.

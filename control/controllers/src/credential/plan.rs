@@ -40,8 +40,8 @@ pub(super) enum Origin {
 
 /// Records the certificates of one user, in the order in which they were issued. Several are
 /// unrecorded after an upgrade, or if the controller was not running.
-pub(super) fn plan_requests(issued: &[(IssuedCertificate, Origin)], held: &[Arc<IssuedCertificate>]) -> Vec<Write> {
-    let mut wanted = held.to_vec();
+pub(super) fn plan_requests(issued: &[(IssuedCertificate, Origin)], records: &[Arc<IssuedCertificate>]) -> Vec<Write> {
+    let mut wanted = records.to_vec();
     for (record, origin) in issued {
         for write in plan_request(record, origin, &wanted) {
             let (Write::Create(new) | Write::Replace(new)) = write else { continue };
@@ -51,18 +51,18 @@ pub(super) fn plan_requests(issued: &[(IssuedCertificate, Origin)], held: &[Arc<
             }
         }
     }
-    let write = |(index, new): (usize, &Arc<IssuedCertificate>)| match held.get(index) {
+    let write = |(index, new): (usize, &Arc<IssuedCertificate>)| match records.get(index) {
         Some(old) => (old != new).then(|| Write::Replace(IssuedCertificate::clone(new))),
         None => Some(Write::Create(IssuedCertificate::clone(new))),
     };
     wanted.iter().enumerate().filter_map(write).collect()
 }
 
-/// Records a certificate. `held` are the records of its user. A join revokes earlier certificates
-/// for the same name, so nobody can get one in advance and use it later. If one of those has
-/// registered the Node meanwhile, it stays valid and the new one is revoked.
-fn plan_request(record: &IssuedCertificate, origin: &Origin, held: &[Arc<IssuedCertificate>]) -> Vec<Write> {
-    if let Some(same) = held.iter().find(|held| held.metadata.name == record.metadata.name) {
+/// Records a certificate. `records` are the records of its user. A join revokes earlier
+/// certificates for the same name, so nobody can get one in advance and use it later. If one of
+/// those has registered the Node meanwhile, it stays valid and the new one is revoked.
+fn plan_request(record: &IssuedCertificate, origin: &Origin, records: &[Arc<IssuedCertificate>]) -> Vec<Write> {
+    if let Some(same) = records.iter().find(|it| it.metadata.name == record.metadata.name) {
         let mut renewed = IssuedCertificate::clone(same);
         renewed.spec.not_after = record.spec.not_after.clone();
         // The holder may have stopped before it stored the latest one.
@@ -73,9 +73,9 @@ fn plan_request(record: &IssuedCertificate, origin: &Origin, held: &[Arc<IssuedC
     }
     let mut new = record.clone();
     let Origin::Join(node_uid) = origin else { return vec![Write::Create(new)] };
-    let valid = || held.iter().filter(|held| !held.spec.revoked);
-    new.spec.revoked = node_uid.is_some() && valid().any(|held| held.spec.node_uid == *node_uid);
-    let mut writes: Vec<Write> = valid().filter(|_| !new.spec.revoked).map(|held| revoke(held)).collect();
+    let valid = || records.iter().filter(|it| !it.spec.revoked);
+    new.spec.revoked = node_uid.is_some() && valid().any(|it| it.spec.node_uid == *node_uid);
+    let mut writes: Vec<Write> = valid().filter(|_| !new.spec.revoked).map(|it| revoke(it)).collect();
     writes.push(Write::Create(new));
     writes
 }
@@ -87,7 +87,7 @@ pub(super) fn plan_record(record: &IssuedCertificate, node_uid: Option<&str>, no
         return Some(Write::Delete(record.clone()));
     }
     match record.spec.node_uid.as_deref() {
-        held if record.spec.revoked || held == node_uid => None,
+        current if record.spec.revoked || current == node_uid => None,
         Some(_) => Some(revoke(record)),
         None => {
             let mut bound = record.clone();
@@ -118,17 +118,17 @@ mod tests {
 
     #[test]
     fn a_join_revokes_earlier_certificates_and_a_renewal_stays_revoked() {
-        let held = [record("1", 2030, None, false), record("2", 2030, None, true)].map(Arc::new);
+        let records = [record("1", 2030, None, false), record("2", 2030, None, true)].map(Arc::new);
         let new = record("3", 2031, None, false);
-        assert_eq!(plan_request(&new, &Origin::Renewal, &held), [Write::Create(new.clone())]);
+        assert_eq!(plan_request(&new, &Origin::Renewal, &records), [Write::Create(new.clone())]);
         let replaced = [Write::Replace(record("1", 2030, None, true)), Write::Create(new.clone())];
-        assert_eq!(plan_request(&new, &Origin::Join(None), &held), replaced);
+        assert_eq!(plan_request(&new, &Origin::Join(None), &records), replaced);
         let registered = [Arc::new(record("1", 2030, Some("u"), false))];
         let late = plan_request(&new, &Origin::Join(Some("u".to_owned())), &registered);
         assert_eq!(late, [Write::Create(record("3", 2031, None, true))]);
-        let renewed = plan_request(&record("2", 2031, None, false), &Origin::Renewal, &held);
+        let renewed = plan_request(&record("2", 2031, None, false), &Origin::Renewal, &records);
         assert_eq!(renewed, [Write::Replace(record("2", 2031, None, true))]);
-        assert_eq!(plan_request(&record("1", 2029, None, false), &Origin::Join(None), &held), []);
+        assert_eq!(plan_request(&record("1", 2029, None, false), &Origin::Join(None), &records), []);
     }
 
     #[test]
@@ -139,9 +139,9 @@ mod tests {
         let expected = [("1", true), ("2", false), ("3", false)];
         let expected = expected.map(|(id, revoked)| Write::Create(record(id, 2030, None, revoked)));
         assert_eq!(plan_requests(&issued, &[]), expected);
-        let held = [Arc::new(record("1", 2030, None, false))];
+        let records = [Arc::new(record("1", 2030, None, false))];
         let replaced = [Write::Replace(record("1", 2030, None, true)), Write::Create(issued[1].0.clone())];
-        assert_eq!(plan_requests(&issued[1..2], &held), replaced);
+        assert_eq!(plan_requests(&issued[1..2], &records), replaced);
     }
 
     #[test]

@@ -42,7 +42,7 @@ struct Controller {
 }
 
 enum Observed {
-    Requests { issued: Vec<(IssuedCertificate, Origin)>, held: Vec<Arc<IssuedCertificate>> },
+    Requests { issued: Vec<(IssuedCertificate, Origin)>, existing: Vec<Arc<IssuedCertificate>> },
     Record { record: Arc<IssuedCertificate>, node_uid: Option<String>, now: Timestamp },
 }
 
@@ -118,7 +118,7 @@ impl Reconciler for Controller {
 
     fn plan(observed: &Observed) -> Vec<Write> {
         match observed {
-            Observed::Requests { issued, held } => plan_requests(issued, held),
+            Observed::Requests { issued, existing } => plan_requests(issued, existing),
             Observed::Record { record, node_uid, now } => {
                 Vec::from_iter(plan_record(record, node_uid.as_deref(), *now))
             }
@@ -160,8 +160,8 @@ impl Controller {
     async fn observe_request(&self, csr: Arc<CertificateSigningRequest>) -> Result<Option<Observed>, Error> {
         let valid_record = |csr: &_| record_of(csr).filter(|record| time_left(record, now()).is_positive());
         let Some(record) = valid_record(&csr) else { return Ok(None) };
-        let held = self.by_user.get(&record.spec.user);
-        let is_new = |record: &IssuedCertificate| held.iter().all(|held| held.metadata.name != record.metadata.name);
+        let existing = self.by_user.get(&record.spec.user);
+        let is_new = |record: &IssuedCertificate| existing.iter().all(|it| it.metadata.name != record.metadata.name);
         let mut requests = vec![(Arc::clone(&csr), record.clone())];
         if is_new(&record) {
             let others =
@@ -178,7 +178,7 @@ impl Controller {
             let origin = if is_join { Origin::Join(self.node_uid(&record).await?) } else { Origin::Renewal };
             issued.push((record, origin));
         }
-        Ok(Some(Observed::Requests { issued, held }))
+        Ok(Some(Observed::Requests { issued, existing }))
     }
 
     /// The UID of a certificate's Node. The cache may lag behind the record, so it is trusted only

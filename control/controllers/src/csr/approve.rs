@@ -43,7 +43,7 @@ pub(super) fn approval(csr: &CertificateSigningRequest, node: Option<&Node>) -> 
         return Verdict::Ignore;
     }
     let user = csr.spec.username.as_deref().unwrap_or_default();
-    let is_in = |group: &str| csr.spec.groups.iter().flatten().any(|held| held == group);
+    let is_in = |group: &str| csr.spec.groups.iter().flatten().any(|it| it == group);
     let own = user == request.common_name && is_in(NODES);
     match csr.spec.signer_name.as_str() {
         NODE_CLIENT if !is_for_client(csr, &request) => Verdict::Ignore,
@@ -93,14 +93,14 @@ pub(super) fn is_for_serving(csr: &CertificateSigningRequest, request: &Certific
 /// Whether the Node has every name and address of the request.
 fn has_names(node: Option<&Node>, request: &CertificateRequest) -> bool {
     let Some(node) = node else { return false };
-    let held = || node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    let addresses = || node.status.iter().flat_map(|status| status.addresses.iter().flatten());
     let address = |wanted: &IpAddr| {
-        held().any(|one| one.type_.ends_with("IP") && one.address.parse::<IpAddr>().is_ok_and(|held| held == *wanted))
+        addresses().any(|one| one.type_.ends_with("IP") && one.address.parse::<IpAddr>().is_ok_and(|it| it == *wanted))
     };
     // A cloud may replace the node's name among its addresses.
     let name = |wanted: &String| {
         node.metadata.name.as_ref() == Some(wanted)
-            || held().any(|one| {
+            || addresses().any(|one| {
                 matches!(one.type_.as_str(), "Hostname" | "InternalDNS" | "ExternalDNS") && one.address == *wanted
             })
     };

@@ -13,7 +13,7 @@ const PENDING: SignedDuration = SignedDuration::from_hours(24);
 /// The time until the request is deleted; zero or negative if it is due.
 pub(super) fn time_left(csr: &CertificateSigningRequest, now: Timestamp) -> SignedDuration {
     let conditions = || csr.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let decided = conditions().filter_map(|held| held.last_update_time.as_ref()).map(|time| time.0).max();
+    let decided = conditions().filter_map(|condition| condition.last_update_time.as_ref()).map(|time| time.0).max();
     let created = csr.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
     let done = is_issued(csr) || has_condition(csr, "Denied") || has_condition(csr, "Failed");
     let (since, keep) = if done { (decided.unwrap_or(created), DECIDED) } else { (created, PENDING) };

@@ -41,8 +41,8 @@ pub(super) fn decide(csr: &CertificateSigningRequest) -> SigningDecision {
     }
     let seconds = csr.spec.expiration_seconds.and_then(|seconds| u64::try_from(seconds).ok());
     let is_renewal = csr.spec.username.as_ref() == Some(&request.common_name);
-    let held_uid = csr.spec.uid.as_ref().filter(|uid| is_renewal && !uid.is_empty());
-    let uid = held_uid.or(csr.metadata.uid.as_ref()).filter(|_| signer == NODE_CLIENT);
+    let requester_uid = csr.spec.uid.as_ref().filter(|uid| is_renewal && !uid.is_empty());
+    let uid = requester_uid.or(csr.metadata.uid.as_ref()).filter(|_| signer == NODE_CLIENT);
     SigningDecision::Sign(Box::new(CertificateOrder {
         request,
         uid: uid.cloned().unwrap_or_default(),

@@ -78,7 +78,7 @@ fn tolerate(spec: &mut PodSpec, condition: &str, effect: &str) {
         ..Toleration::default()
     };
     let tolerations = spec.tolerations.get_or_insert_default();
-    tolerations.retain(|held| Toleration { toleration_seconds: None, ..held.clone() } != wanted);
+    tolerations.retain(|toleration| Toleration { toleration_seconds: None, ..toleration.clone() } != wanted);
     tolerations.push(wanted);
 }
 

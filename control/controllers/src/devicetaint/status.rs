@@ -119,11 +119,11 @@ impl Reconciler for Controller {
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let (Some(rule), now) = (self.caches.rules.get(key), now()) else { return Ok(None) };
-        let reported = condition(&rule).filter(|held| held.observed_generation == rule.metadata.generation);
+        let reported = condition(&rule).filter(|it| it.observed_generation == rule.metadata.generation);
         if reported.is_some() && rule.spec.taint.effect != NO_EXECUTE {
             return Ok(None);
         }
-        let left = reported.map(|held| PERIOD.saturating_sub(now.duration_since(held.last_transition_time.0)));
+        let left = reported.map(|it| PERIOD.saturating_sub(now.duration_since(it.last_transition_time.0)));
         let counts = match left.filter(|left| left.is_positive() && *left <= PERIOD) {
             Some(left) => Err(left),
             None => Ok(self.count(&rule, now)),
@@ -141,15 +141,15 @@ impl Reconciler for Controller {
             observed_generation: rule.metadata.generation,
             last_transition_time: Time(*now),
         };
-        let held = condition(rule).map(|held| Condition { last_transition_time: Time(*now), ..held.clone() });
-        (held.as_ref() != Some(&new)).then_some(new)
+        let current = condition(rule).map(|it| Condition { last_transition_time: Time(*now), ..it.clone() });
+        (current.as_ref() != Some(&new)).then_some(new)
     }
 
     async fn apply(&self, _: &ObjectKey, observed: &Observed, plan: &Option<Condition>) -> Result<(), Error> {
         let Some(condition) = plan else { return Ok(()) };
         let change = |rule: &mut DeviceTaintRule| {
             let conditions = rule.status.get_or_insert_default().conditions.get_or_insert_default();
-            conditions.retain(|held| held.type_ != TYPE);
+            conditions.retain(|condition| condition.type_ != TYPE);
             conditions.push(condition.clone());
         };
         self.caches.rules.update_status(&observed.rule, change).await

@@ -117,8 +117,8 @@ fn condition(
     generation: Option<i64>,
     now: Timestamp,
 ) -> Condition {
-    let held = known.conditions.iter().flatten().find(|condition| condition.type_ == ALLOWED);
-    let since = held.filter(|held| held.status == status).map(|held| held.last_transition_time.clone());
+    let previous = known.conditions.iter().flatten().find(|condition| condition.type_ == ALLOWED);
+    let since = previous.filter(|it| it.status == status).map(|it| it.last_transition_time.clone());
     Condition {
         type_: ALLOWED.to_owned(),
         status: status.to_owned(),

@@ -92,8 +92,9 @@ pub(super) fn plan(caches: &Caches, key: &ObjectKey, now: Timestamp) -> Option<W
     let entry = |gateway: ObjectKey| {
         let reference =
             json!({"group": GROUP, "kind": "Gateway", "namespace": gateway.namespace, "name": gateway.name});
-        let held = items(&policy.status["ancestors"]).find(|held| is_own(held) && held["ancestorRef"] == reference);
-        let conditions = Conditions { held: held.unwrap_or(&Value::Null), generation: policy.metadata.generation, now };
+        let previous = items(&policy.status["ancestors"]).find(|it| is_own(it) && it["ancestorRef"] == reference);
+        let conditions =
+            Conditions { previous: previous.unwrap_or(&Value::Null), generation: policy.metadata.generation, now };
         let own = vec![
             conditions.unless("Accepted", refusal.as_ref()),
             conditions.unless("ResolvedRefs", unresolved.as_ref()),

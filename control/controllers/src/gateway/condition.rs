@@ -27,7 +27,7 @@ impl Problem {
 #[derive(Clone, Copy)]
 pub(super) struct Conditions<'a> {
     /// The object that currently has the list.
-    pub(super) held: &'a Value,
+    pub(super) previous: &'a Value,
     pub(super) generation: Option<i64>,
     pub(super) now: Timestamp,
 }
@@ -43,8 +43,8 @@ impl Conditions<'_> {
 
     pub(super) fn with(&self, kind: &str, holds: bool, reason: &str, message: &str) -> Value {
         let status = if holds { "True" } else { "False" };
-        let same = items(&self.held["conditions"]).find(|held| held["type"] == kind && held["status"] == status);
-        let since = same.map_or_else(|| json!(self.now.to_string()), |held| held["lastTransitionTime"].clone());
+        let same = items(&self.previous["conditions"]).find(|it| it["type"] == kind && it["status"] == status);
+        let since = same.map_or_else(|| json!(self.now.to_string()), |it| it["lastTransitionTime"].clone());
         let message: String = message.chars().take(1_024).collect();
         json!({"type": kind, "status": status, "reason": reason, "message": message,
             "observedGeneration": self.generation, "lastTransitionTime": since})
@@ -52,8 +52,8 @@ impl Conditions<'_> {
 
     /// These conditions, plus those of other types that other controllers set.
     pub(super) fn list(&self, mut own: Vec<Value>) -> Vec<Value> {
-        let is_other = |held: &&Value| own.iter().all(|one| one["type"] != held["type"]);
-        let others: Vec<Value> = items(&self.held["conditions"]).filter(is_other).cloned().collect();
+        let is_other = |it: &&Value| own.iter().all(|one| one["type"] != it["type"]);
+        let others: Vec<Value> = items(&self.previous["conditions"]).filter(is_other).cloned().collect();
         own.extend(others);
         own
     }
@@ -81,7 +81,7 @@ pub(super) fn is_own(entry: &Value) -> bool {
 /// The status with these own entries in its list `field`, unless it is up to date. Other
 /// controllers also have entries, and may order them differently.
 pub(super) fn with_entries(status: &Value, field: &str, mut own: Vec<Value>, entries_max: usize) -> Option<Value> {
-    let (held, others): (Vec<Value>, Vec<Value>) = items(&status[field]).cloned().partition(is_own);
+    let (previous, others): (Vec<Value>, Vec<Value>) = items(&status[field]).cloned().partition(is_own);
     own.truncate(entries_max.saturating_sub(others.len()));
-    (held != own).then(|| json!({field: ([others, own].concat())}))
+    (previous != own).then(|| json!({field: ([others, own].concat())}))
 }

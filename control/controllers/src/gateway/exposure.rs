@@ -55,7 +55,7 @@ pub(super) fn service_key(key: &Key) -> ObjectKey {
     ObjectKey::new(&gateway.namespace, &format!("gateway-{short}-{}", name_hash(gateway.name.as_bytes(), 0)))
 }
 
-fn held_service(caches: &Caches, key: &Key) -> Option<Arc<Service>> {
+fn current_service(caches: &Caches, key: &Key) -> Option<Arc<Service>> {
     caches.services.get(&service_key(key)).filter(|service| Key::of(&service.metadata).as_ref() == Some(key))
 }
 
@@ -70,7 +70,7 @@ pub(super) fn external_ips(service: &Service) -> &[String] {
 /// The IP addresses or hostnames at which clients reach the listeners of a key.
 pub(super) fn addresses(caches: &Caches, key: &Key) -> Vec<String> {
     let all = |service: Arc<Service>| [&balancer_addresses(&service), external_ips(&service)].concat();
-    held_service(caches, key).map(all).unwrap_or_default()
+    current_service(caches, key).map(all).unwrap_or_default()
 }
 
 fn is_pooled(caches: &Caches, service: &Service) -> bool {
@@ -79,7 +79,7 @@ fn is_pooled(caches: &Caches, service: &Service) -> bool {
 
 /// Why the pools did not assign addresses to the Service of a key.
 pub(super) fn refusal(caches: &Caches, key: &Key) -> Option<String> {
-    let service = held_service(caches, key).filter(|service| is_pooled(caches, service))?;
+    let service = current_service(caches, key).filter(|service| is_pooled(caches, service))?;
     loadbalancer::refusal(&service).map(str::to_owned)
 }
 
@@ -98,22 +98,22 @@ pub(super) fn is_served(caches: &Caches, socket: &Socket) -> bool {
 
 /// Without ports, there is no Service.
 pub(super) fn plan(caches: &Caches, key: &Key, exposure: &Exposure) -> Vec<Write> {
-    let (held, nodes) = (held_service(caches, key), proxies::current(caches));
-    let mut slices = match &held {
+    let (current, nodes) = (current_service(caches, key), proxies::current(caches));
+    let mut slices = match &current {
         Some(service) => {
             let proxies = nodes.iter().flat_map(|node| proxy_slices(key, service, node, &exposure.sockets));
             proxies.chain(backend_slices(key, service, exposure)).map(|slice| (slice.name_any(), slice)).collect()
         }
         None => BTreeMap::new(),
     };
-    let is_balanced = held.as_ref().is_some_and(|service| !balancer_addresses(service).is_empty());
+    let is_balanced = current.as_ref().is_some_and(|service| !balancer_addresses(service).is_empty());
     let endpoints = slices.values().flat_map(|slice| slice.endpoints.iter().flatten());
     let ready = endpoints.filter(|endpoint| endpoint.conditions.as_ref().is_some_and(|it| it.ready == Some(true)));
     let is_in_cloud = |node: &&Arc<Node>| node.spec.as_ref().is_some_and(|spec| spec.provider_id.is_some());
     let in_cloud: BTreeSet<_> = nodes.iter().filter(is_in_cloud).map(|node| &node.metadata.name).collect();
     let ready = ready.filter(|endpoint| !in_cloud.contains(&endpoint.node_name));
     let mut external: BTreeSet<String> = ready.flat_map(|endpoint| endpoint.addresses.clone()).collect();
-    let is_pooled = is_pooled(caches, held.as_deref().unwrap_or(&service(key, exposure, BTreeSet::new())));
+    let is_pooled = is_pooled(caches, current.as_deref().unwrap_or(&service(key, exposure, BTreeSet::new())));
     let is_forwarding = !exposure.forwarded.is_empty();
     let has_port = |port: &u16| may_use_node_addresses(caches, key, *port);
     let (usable, taken): (Vec<u16>, Vec<u16>) = exposure.sockets.iter().map(|socket| socket.port).partition(has_port);
@@ -128,20 +128,20 @@ pub(super) fn plan(caches: &Caches, key: &Key, exposure: &Exposure) -> Vec<Write
         ports.retain(|port| usable.iter().any(|number| i32::from(*number) == port.port));
     }
     let mut writes = Vec::new();
-    for held in caches.slices_made.get(&key.to_string()) {
-        if namespace(held.as_ref()) == service_key(key).namespace {
-            let wanted = slices.remove(name(held.as_ref()));
-            let change = Change::plan(Some(held), wanted, |wanted, held| {
-                (held.endpoints, held.ports) = (wanted.endpoints, wanted.ports);
-                held.metadata.owner_references = wanted.metadata.owner_references;
-                held.annotations_mut().remove(WEIGHTS);
-                held.annotations_mut().extend(wanted.metadata.annotations.unwrap_or_default());
+    for slice in caches.slices_made.get(&key.to_string()) {
+        if namespace(slice.as_ref()) == service_key(key).namespace {
+            let wanted = slices.remove(name(slice.as_ref()));
+            let change = Change::plan(Some(slice), wanted, |wanted, it| {
+                (it.endpoints, it.ports) = (wanted.endpoints, wanted.ports);
+                it.metadata.owner_references = wanted.metadata.owner_references;
+                it.annotations_mut().remove(WEIGHTS);
+                it.annotations_mut().extend(wanted.metadata.annotations.unwrap_or_default());
             });
             writes.extend(change.map(Write::Slice));
         }
     }
     writes.extend(slices.into_values().map(|slice| Write::Slice(Box::new(Change::Create(slice)))));
-    writes.extend(Change::plan(held, wanted, copy_service).map(Write::Service));
+    writes.extend(Change::plan(current, wanted, copy_service).map(Write::Service));
     writes
 }
 
@@ -152,7 +152,7 @@ fn may_use_node_addresses(caches: &Caches, key: &Key, port: u16) -> bool {
         let mut ports = other.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
         Key::of(&other.metadata).as_ref() != Some(key)
             && external_ips(other).iter().any(|ip| caches.nodes_by_address.len(ip) > 0)
-            && ports.any(|held| held.port == i32::from(port))
+            && ports.any(|it| it.port == i32::from(port))
     };
     WEB_PORTS.contains(&port) && !caches.services_made.get(MADE).iter().any(has_same_port)
 }
@@ -192,23 +192,24 @@ fn service(key: &Key, exposure: &Exposure, external: BTreeSet<String>) -> Servic
 }
 
 /// Preserves the node ports and an administrator's changes.
-fn copy_service(wanted: Service, held: &mut Service) {
-    let former = held.annotations().get(KEYS).cloned().unwrap_or_default();
-    let owns_policy = [&wanted, &*held].iter().any(|service| service.annotations().contains_key(FORWARDS));
+fn copy_service(wanted: Service, current: &mut Service) {
+    let former = current.annotations().get(KEYS).cloned().unwrap_or_default();
+    let owns_policy = [&wanted, &*current].iter().any(|service| service.annotations().contains_key(FORWARDS));
     let Service { metadata, spec, .. } = wanted;
-    let maps = [(&mut held.metadata.labels, metadata.labels), (&mut held.metadata.annotations, metadata.annotations)];
+    let maps =
+        [(&mut current.metadata.labels, metadata.labels), (&mut current.metadata.annotations, metadata.annotations)];
     for (map, new) in maps {
         let kept = map.take().into_iter().flatten().filter(|(key, _)| former.split(',').all(|own| own != key));
         *map = Some(kept.chain(new.into_iter().flatten()).collect::<BTreeMap<_, _>>()).filter(|map| !map.is_empty());
     }
-    held.metadata.owner_references = metadata.owner_references;
-    let (wanted, held) = (spec.unwrap_or_default(), held.spec.get_or_insert_default());
-    let former = held.ports.take().unwrap_or_default();
-    let same = |port: ServicePort| former.iter().find(|held| held.name == port.name).cloned().unwrap_or(port);
-    held.ports = wanted.ports.map(|ports| ports.into_iter().map(same).collect());
-    held.external_ips = wanted.external_ips;
+    current.metadata.owner_references = metadata.owner_references;
+    let (wanted, current) = (spec.unwrap_or_default(), current.spec.get_or_insert_default());
+    let former = current.ports.take().unwrap_or_default();
+    let same = |port: ServicePort| former.iter().find(|it| it.name == port.name).cloned().unwrap_or(port);
+    current.ports = wanted.ports.map(|ports| ports.into_iter().map(same).collect());
+    current.external_ips = wanted.external_ips;
     if owns_policy {
-        held.external_traffic_policy = wanted.external_traffic_policy;
+        current.external_traffic_policy = wanted.external_traffic_policy;
     }
 }
 

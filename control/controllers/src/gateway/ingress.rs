@@ -25,7 +25,7 @@ use super::exposure::{self, Exposure};
 use super::hosts::{self, Owners};
 use super::key::Key;
 use super::routes::RouteKind;
-use super::write::{Write, changed, held_part, plan_part};
+use super::write::{Write, changed, current_part, plan_part};
 use crate::objects::{ObjectKey, namespace};
 
 const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
@@ -131,9 +131,9 @@ fn edge(caches: &Caches, classes: &[String], writes: &mut Vec<Write>) -> Edge {
             let problem = Problem::new("InvalidParameters", format!("{why}; the former settings stay"));
             writes.push(Write::Warning(Box::new(reference(&**class)), problem));
             // Without its trusted proxies, all clients would have their addresses.
-            let held = held_part(caches, &Key::Ingresses)
+            let current = current_part(caches, &Key::Ingresses)
                 .and_then(|it| serde_json::from_slice::<Part>(&it.data.as_ref()?.get(PART_KEY)?.0).ok());
-            held.unwrap_or_default().frontend.edge
+            current.unwrap_or_default().frontend.edge
         })
     };
     classes.iter().map(parse).find(|edge| *edge != Edge::default()).unwrap_or_default()
@@ -168,7 +168,7 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey) -> Vec<Write> {
     let classes = own_classes(caches);
     if !classes.iter().any(|own| own == class(&ingress)) {
         // Only the part records that this controller set the address, so it is removed last.
-        let cleared = held_part(caches, &key).and_then(|_| status(Vec::new()));
+        let cleared = current_part(caches, &key).and_then(|_| status(Vec::new()));
         return cleared.into_iter().chain(plan_part(caches, &key, None)).collect();
     }
     let mut translator = Translator {

@@ -13,7 +13,7 @@ use super::caches::{Caches, rank};
 use super::condition::{Conditions, Problem, find, holds, items};
 use super::key::Key;
 use super::listeners::{self, Claims, Conflicts, Parent};
-use super::write::{Write, changed, held_part, plan_part};
+use super::write::{Write, changed, current_part, plan_part};
 use crate::objects::{ObjectKey, namespace};
 
 /// The ListenerSets that a Gateway allows, the oldest first. Further ones get the reason
@@ -115,8 +115,8 @@ fn plan_orphan(caches: &Caches, object: &ObjectKey, now: Timestamp) -> Vec<Write
     let key = Key::ListenerSet(object.clone());
     let orphan = |set: &Arc<ListenerSet>| caches.gateways.get(&set.spec.parent_ref.key(&object.namespace)).is_none();
     let status =
-        caches.sets.get(object).filter(|set| orphan(set) && held_part(caches, &key).is_some()).and_then(|set| {
-            let conditions = Conditions { held: &set.status, generation: set.metadata.generation, now };
+        caches.sets.get(object).filter(|set| orphan(set) && current_part(caches, &key).is_some()).and_then(|set| {
+            let conditions = Conditions { previous: &set.status, generation: set.metadata.generation, now };
             let own = ["Accepted", "Programmed"]
                 .map(|kind| conditions.with(kind, false, "ParentNotAccepted", "the Gateway does not exist"));
             let status = changed(&set.status, json!({"conditions": conditions.list(own.into()), "listeners": []}))?;
@@ -138,7 +138,7 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey, now: Timestamp) -> Vec<W
     };
     let (checked, part, _) = parent.check(caches, conflicts, refusal.is_none());
     let summary = parent.summarize(caches, &checked, now);
-    let conditions = Conditions { held: &set.status, generation: set.metadata.generation, now };
+    let conditions = Conditions { previous: &set.status, generation: set.metadata.generation, now };
     let closed = (!summary.is_open()).then(|| Problem::new("ListenersNotValid", "no listener is open"));
     let unprogrammed = refusal.as_ref().or(closed.as_ref()).or(summary.pending.as_ref());
     let own = vec![summary.accepted(&conditions, refusal.as_ref()), conditions.unless("Programmed", unprogrammed)];

@@ -147,10 +147,10 @@ impl Claims {
 
     fn conflict(&self, listener: &Listener) -> Option<Problem> {
         let (port, transport, hostname) = listener.claim()?;
-        let (held, hostnames) = self.0.get(&port)?;
+        let (previous, hostnames) = self.0.get(&port)?;
         let problem =
             |reason, what| Some(Problem::new(reason, format!("another listener has the same port and {what}")));
-        match (*held == transport, hostnames.contains(hostname)) {
+        match (*previous == transport, hostnames.contains(hostname)) {
             (false, _) => problem("ProtocolConflict", "another protocol"),
             (true, true) => problem("HostnameConflict", "hostname"),
             (true, false) => None,
@@ -395,8 +395,9 @@ impl Parent {
         let ((metadata, status), attached) = (self.object(), self.attached(caches, &RouteKind::ALL));
         let mut summary = Summary { listeners: Vec::new(), invalid: Vec::new(), pending: None, unresolved: None };
         for (listener, one) in self.listeners().iter().zip(checked) {
-            let held = items(&status["listeners"]).find(|held| held["name"] == listener.name.as_str());
-            let conditions = Conditions { held: held.unwrap_or(&Value::Null), generation: metadata.generation, now };
+            let previous = items(&status["listeners"]).find(|it| it["name"] == listener.name.as_str());
+            let conditions =
+                Conditions { previous: previous.unwrap_or(&Value::Null), generation: metadata.generation, now };
             let unprogrammed = match one.is_open {
                 true if listener.is_forwarded() || exposure::is_served(caches, &self.socket(listener)) => None,
                 true => Some(summary.pending.insert(Problem::new("Pending", "no proxy is listening yet")).clone()),

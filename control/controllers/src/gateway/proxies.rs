@@ -60,7 +60,7 @@ pub(super) fn current(caches: &Caches) -> Vec<Arc<Node>> {
 /// The keys of a node in [`Caches::proxy_roles`].
 pub(super) fn roles(node: &Node) -> Vec<String> {
     let roles = [(LABEL, node.labels()), (PROXY_ANNOTATION, node.annotations())];
-    roles.into_iter().filter(|(key, held)| held.contains_key(*key)).map(|(key, _)| key.to_owned()).collect()
+    roles.into_iter().filter(|(key, it)| it.contains_key(*key)).map(|(key, _)| key.to_owned()).collect()
 }
 
 /// Keeps the current proxies while no other node is more suitable. Only then are `all` nodes read.
@@ -73,7 +73,7 @@ fn choose(labelled: Vec<Arc<Node>>, current: Vec<Arc<Node>>, all: impl FnOnce() 
         return current;
     }
     let mut chosen: Vec<Arc<Node>> = all().into_iter().filter(|node| takes_load_balancers(node)).collect();
-    let is_new = |node: &Node| current.iter().all(|held| held.metadata.name != node.metadata.name);
+    let is_new = |node: &Node| current.iter().all(|it| it.metadata.name != node.metadata.name);
     chosen.sort_by_cached_key(|node| (!is_ready(node), is_cordoned(node), is_new(node), node.name_any()));
     chosen.truncate(COUNT);
     chosen
@@ -98,7 +98,7 @@ pub(super) fn plan(caches: &Caches) -> Vec<Write> {
         role_ref: RoleRef { api_group: Some(RBAC.to_owned()), kind: "ClusterRole".to_owned(), name: ROLE.to_owned() },
         subjects: Some(chosen.iter().map(subject).collect()),
     });
-    let binding = Change::plan(caches.bindings.get(&key), wanted, |wanted, held| held.subjects = wanted.subjects);
+    let binding = Change::plan(caches.bindings.get(&key), wanted, |wanted, it| it.subjects = wanted.subjects);
     let added = nodes.into_iter().filter(|node| !node.annotations().contains_key(PROXY_ANNOTATION));
     let removed = caches.proxy_roles.get(PROXY_ANNOTATION).into_iter().filter(|node| !chosen.contains(name(&**node)));
     let told = added.map(|node| Write::Node(node, true)).chain(removed.map(|node| Write::Node(node, false)));

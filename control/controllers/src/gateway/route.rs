@@ -45,14 +45,14 @@ pub(super) fn is_accepted(route: &Route) -> bool {
 
 /// A search for the routes of the other kind for HTTP that name one of a route's parents and
 /// hostnames.
-pub(super) struct Rivals {
+pub(super) struct CompetingRoutes {
     pub(super) kind: RouteKind,
     /// The index keys of the parents.
     parents: BTreeSet<String>,
     hostnames: Vec<String>,
 }
 
-impl Rivals {
+impl CompetingRoutes {
     pub(super) fn of(kind: RouteKind, route: &Route) -> Option<Self> {
         let kind = match kind {
             _ if route.spec.hostnames.is_empty() => return None,
@@ -92,13 +92,14 @@ fn attach(
 
 /// The listeners on which an older route of the other kind has one of the hostnames.
 fn taken_listeners(caches: &Caches, kind: RouteKind, route: &Route) -> HashSet<Listener> {
-    let is_attached =
-        |_: &Rivals| route.spec.parent_refs.iter().any(|it| matches!(attach(caches, kind, route, it), Some(Ok(_))));
-    let Some(rivals) = Rivals::of(kind, route).filter(is_attached) else { return HashSet::new() };
-    let older = rivals.find(caches, |it| is_accepted(it) && rank(&it.metadata) < rank(&route.metadata));
+    let is_attached = |_: &CompetingRoutes| {
+        route.spec.parent_refs.iter().any(|it| matches!(attach(caches, kind, route, it), Some(Ok(_))))
+    };
+    let Some(competing) = CompetingRoutes::of(kind, route).filter(is_attached) else { return HashSet::new() };
+    let older = competing.find(caches, |it| is_accepted(it) && rank(&it.metadata) < rank(&route.metadata));
     let listeners = |rival: &Arc<Route>| {
         Vec::from_iter(
-            rival.spec.parent_refs.iter().filter_map(|it| attach(caches, rivals.kind, rival, it)?.ok()).flatten(),
+            rival.spec.parent_refs.iter().filter_map(|it| attach(caches, competing.kind, rival, it)?.ok()).flatten(),
         )
     };
     older.iter().flat_map(listeners).collect()
@@ -162,8 +163,9 @@ fn parent_status(
     [refusal, unresolved, dropped]: [Option<&Problem>; 3],
     now: Timestamp,
 ) -> Value {
-    let held = items(&route.status["parents"]).find(|held| is_own(held) && held["parentRef"] == reference);
-    let conditions = Conditions { held: held.unwrap_or(&Value::Null), generation: route.metadata.generation, now };
+    let previous = items(&route.status["parents"]).find(|it| is_own(it) && it["parentRef"] == reference);
+    let conditions =
+        Conditions { previous: previous.unwrap_or(&Value::Null), generation: route.metadata.generation, now };
     let partly = dropped.filter(|_| refusal.is_none()).map(|problem| {
         conditions.with(PARTIALLY_INVALID, true, problem.reason, &format!("Dropped Rule: {}", problem.message))
     });

@@ -72,7 +72,7 @@ const INSECURE_MODE: &str = "InsecureFrontendValidationMode";
 
 pub(super) fn plan_class(caches: &Caches, name: &str, now: Timestamp) -> Option<Write> {
     let class = caches.own_class(name)?;
-    let conditions = Conditions { held: &class.status, generation: class.metadata.generation, now };
+    let conditions = Conditions { previous: &class.status, generation: class.metadata.generation, now };
     let problem = Problem::new("InvalidParameters", "spec.parametersRef is not supported");
     let accepted = conditions.unless("Accepted", class.spec.parameters_ref.is_some().then_some(&problem));
     let mut status = json!({"conditions": conditions.list(vec![accepted])});
@@ -176,7 +176,7 @@ fn status(
     now: Timestamp,
 ) -> Value {
     let key = Key::Gateway(ObjectKey::of(gateway));
-    let conditions = Conditions { held: &gateway.status, generation: gateway.metadata.generation, now };
+    let conditions = Conditions { previous: &gateway.status, generation: gateway.metadata.generation, now };
     let addresses = exposure::addresses(caches, &key);
     let closed = (!summary.is_open()).then(|| Problem::new("Invalid", "no listener is open"));
     let unprogrammed =

@@ -34,8 +34,8 @@ fn caches() -> Caches {
 
 fn put<K: Writable + DeserializeOwned>(objects: &Objects<K>, key: &str, mut object: Value) {
     let (namespace, name) = key.split_once('/').unwrap();
-    let held = objects.get(&ObjectKey::new(namespace, name));
-    let version = held.map_or(0, |held| held.meta().resource_version.as_ref().unwrap().parse().unwrap()) + 1_u32;
+    let current = objects.get(&ObjectKey::new(namespace, name));
+    let version = current.map_or(0, |it| it.meta().resource_version.as_ref().unwrap().parse().unwrap()) + 1_u32;
     for (field, value) in [("namespace", namespace), ("name", name), ("resourceVersion", &version.to_string())] {
         object["metadata"][field] = value.into();
     }
@@ -286,7 +286,7 @@ async fn the_namespace_that_serves_a_host_first_owns_it() {
                 caches.parts.informer().record(part);
             }
         }
-        let part = super::write::held_part(&caches, &Key::Ingress(key)).unwrap();
+        let part = super::write::current_part(&caches, &Key::Ingress(key)).unwrap();
         let part: Part = serde_json::from_slice(&part.data.as_ref().unwrap()[PART_KEY].0).unwrap();
         part.routes.into_iter().flat_map(|route| route.hostnames).collect::<Vec<_>>()
     };

@@ -12,7 +12,7 @@ use super::caches::{Caches, MADE, rank, service_of};
 use super::condition::holds;
 use super::ingress::tls::is_default_certificate;
 use super::key::Key;
-use super::route::Rivals;
+use super::route::CompetingRoutes;
 use super::routes::RouteKind;
 use super::{backend_tls, exposure, hosts, proxies, route};
 use crate::objects::{ObjectKey, Objects, Writable, name, namespace};
@@ -72,11 +72,11 @@ impl Waker<'_> {
     /// The routes from which an accepted route can take a hostname. Many are searched in the
     /// background.
     fn route_rivals(&self, kind: RouteKind, route: &Route) {
-        let Some(rivals) = Rivals::of(kind, route).filter(|_| route::is_accepted(route)) else { return };
+        let Some(competing) = CompetingRoutes::of(kind, route).filter(|_| route::is_accepted(route)) else { return };
         let (caches, own) = (Arc::clone(self.caches), rank(&route.metadata));
-        self.queue.add_selecting(&route.metadata, rivals.candidates(&caches), self.cause, move |_| {
-            let younger = rivals.find(&caches, |it| rank(&it.metadata) > own);
-            younger.iter().map(|it| Key::Route(rivals.kind, it.key())).collect()
+        self.queue.add_selecting(&route.metadata, competing.candidates(&caches), self.cause, move |_| {
+            let younger = competing.find(&caches, |it| rank(&it.metadata) > own);
+            younger.iter().map(|it| Key::Route(competing.kind, it.key())).collect()
         });
     }
 
@@ -144,7 +144,7 @@ impl Waker<'_> {
 
     /// The Ingresses of other namespaces that depend on who owns a host, and those of its own that
     /// pass it through.
-    fn rivals(&self, host: &str, own: &str) {
+    fn competing(&self, host: &str, own: &str) {
         self.users(&format!("Passes/{own}/{host}"));
         let users = self.caches.ingresses_using.get(&format!("Uses/{host}"));
         users
@@ -275,7 +275,7 @@ fn watch_others(caches: &Caches, triggers: &Triggers) {
         if matters(change, |old, new| old.spec != new.spec || old.metadata.annotations != new.metadata.annotations) {
             change
                 .each()
-                .for_each(|it| hosts::claimed(it).into_iter().for_each(|host| wake.rivals(host, namespace(&**it))));
+                .for_each(|it| hosts::claimed(it).into_iter().for_each(|host| wake.competing(host, namespace(&**it))));
         }
     });
     triggers.on(&caches.certificates, "Secret", |wake, change| {
@@ -290,7 +290,7 @@ fn watch_others(caches: &Caches, triggers: &Triggers) {
         let [old, new] = [&change.old, &change.new]
             .map(|part| part.iter().flat_map(|part| hosts::owned(part)).collect::<BTreeSet<_>>());
         if let Some(Key::Ingress(owner)) = change.latest().and_then(|it| Key::of(&it.metadata)) {
-            old.symmetric_difference(&new).for_each(|host| wake.rivals(host, &owner.namespace));
+            old.symmetric_difference(&new).for_each(|host| wake.competing(host, &owner.namespace));
         }
         change.each().filter_map(|it| Key::of(&it.metadata)).for_each(|key| wake.key(key));
     });

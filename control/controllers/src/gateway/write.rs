@@ -46,24 +46,24 @@ pub(super) enum Change<K> {
 }
 
 impl<K: Resource + Clone + PartialEq> Change<K> {
-    /// The write that turns `held` into `wanted`. `copy` copies the fields that this controller
+    /// The write that turns `current` into `wanted`. `copy` copies the fields that this controller
     /// owns.
-    pub(super) fn plan(held: Option<Arc<K>>, wanted: Option<K>, copy: impl FnOnce(K, &mut K)) -> Option<Box<Self>> {
-        let change = match (held, wanted) {
+    pub(super) fn plan(current: Option<Arc<K>>, wanted: Option<K>, copy: impl FnOnce(K, &mut K)) -> Option<Box<Self>> {
+        let change = match (current, wanted) {
             (None, wanted) => Self::Create(wanted?),
-            (Some(held), None) if held.meta().deletion_timestamp.is_some() => return None,
-            (Some(held), None) => Self::Delete(held),
-            (Some(held), Some(wanted)) => {
-                let mut changed = K::clone(&held);
+            (Some(current), None) if current.meta().deletion_timestamp.is_some() => return None,
+            (Some(current), None) => Self::Delete(current),
+            (Some(current), Some(wanted)) => {
+                let mut changed = K::clone(&current);
                 copy(wanted, &mut changed);
-                Self::Replace(Some(changed).filter(|changed| *changed != *held)?)
+                Self::Replace(Some(changed).filter(|changed| *changed != *current)?)
             }
         };
         Some(Box::new(change))
     }
 }
 
-pub(super) fn held_part(caches: &Caches, key: &Key) -> Option<Arc<Secret>> {
+pub(super) fn current_part(caches: &Caches, key: &Key) -> Option<Arc<Secret>> {
     caches.parts.get(&ObjectKey::new(NAMESPACE, &key.secret_name()))
 }
 
@@ -79,12 +79,13 @@ pub(super) fn plan_part(caches: &Caches, key: &Key, part: Option<&Part>) -> Vec<
         ..Secret::default()
     });
     let lacks_namespace = part.is_some() && caches.namespaces.get(&ObjectKey::new("", NAMESPACE)).is_none();
-    let change = Change::plan(held_part(caches, key), wanted, |wanted, held| held.data = wanted.data);
+    let change = Change::plan(current_part(caches, key), wanted, |wanted, it| it.data = wanted.data);
     lacks_namespace.then_some(Write::Namespace).into_iter().chain(change.map(Write::Secret)).collect()
 }
 
 /// The status fields to write, unless they are up to date. A missing list equals an empty one.
-pub(super) fn changed(held: &Value, fields: Value) -> Option<Value> {
-    let has = |(name, value): (&String, &Value)| held[name] == *value || (held[name].is_null() && *value == json!([]));
+pub(super) fn changed(current: &Value, fields: Value) -> Option<Value> {
+    let has =
+        |(name, value): (&String, &Value)| current[name] == *value || (current[name].is_null() && *value == json!([]));
     (!fields.as_object()?.iter().all(has)).then_some(fields)
 }

@@ -28,7 +28,7 @@ pub(super) fn plan_counting(
     tally: &Tally<'_>,
     ending: Option<&Ending>,
     deleting: bool,
-    held: &BTreeMap<i32, &Member<'_>>,
+    current: &BTreeMap<i32, &Member<'_>>,
 ) -> Counting {
     let mut status = tally.stored.clone();
     let tracked: HashSet<&str> =
@@ -42,8 +42,8 @@ pub(super) fn plan_counting(
     let fails = ending.is_some_and(|ending| !ending.success) && !deleting;
     let mut untrack = Vec::new();
     for member in tally.pods.iter().filter(|member| member.tracked) {
-        let is_held =
-            member.index.and_then(|index| held.get(&index)).is_some_and(|last| Arc::ptr_eq(&last.pod, &member.pod));
+        let keeps_finalizer =
+            member.index.and_then(|index| current.get(&index)).is_some_and(|last| Arc::ptr_eq(&last.pod, &member.pod));
         let outcome = match member.outcome {
             _ if forgets && !pod::is_terminal(&member.pod) => Some(Outcome::Ignored),
             None if fails => Some(Outcome::Failed),
@@ -51,7 +51,7 @@ pub(super) fn plan_counting(
         };
         let has_room = succeeded.len() + failed.len() < UNCOUNTED_MAX;
         match outcome {
-            _ if is_held => {}
+            _ if keeps_finalizer => {}
             None => {}
             Some(_) if member.recorded => untrack.push(Arc::clone(&member.pod)),
             Some(Outcome::Ignored) => untrack.push(Arc::clone(&member.pod)),

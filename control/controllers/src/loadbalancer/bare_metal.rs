@@ -62,10 +62,10 @@ impl BareMetal {
 }
 
 fn index(service: &Service) -> Vec<String> {
-    let held = addresses(service);
-    match held.is_empty() {
+    let current = addresses(service);
+    match current.is_empty() {
         true if is_balanced(service) => vec![WAITING.to_owned()],
-        _ => held.iter().map(ToString::to_string).collect(),
+        _ => current.iter().map(ToString::to_string).collect(),
     }
 }
 

@@ -65,7 +65,7 @@ pub(super) fn choose(
     let is_free = |address: &IpAddr| obstacle(address).is_none();
     let is_offered = |address: &IpAddr| fitting.iter().any(|pool| pool.contains(address));
     let spec = service.spec.clone().unwrap_or_default();
-    let held: Vec<_> = addresses(service).into_iter().filter(|ip| is_offered(ip) && is_free(ip)).collect();
+    let current: Vec<_> = addresses(service).into_iter().filter(|ip| is_offered(ip) && is_free(ip)).collect();
 
     let requested = annotation(service, REQUESTED).or(spec.load_balancer_ip.as_deref().filter(|ip| !ip.is_empty()));
     let mut choice = Choice { given: Vec::new(), missing: None };
@@ -73,7 +73,10 @@ pub(super) fn choose(
         for text in requested.split(',').map(str::trim) {
             // A typo must not release the Service's address to another Service.
             let Ok(ip) = text.parse::<IpAddr>() else {
-                return Choice { given: held, missing: Some(format!("the requested {text:?} is not an IP address")) };
+                return Choice {
+                    given: current,
+                    missing: Some(format!("the requested {text:?} is not an IP address")),
+                };
             };
             match obstacle(&ip) {
                 _ if !is_offered(&ip) => {
@@ -84,12 +87,12 @@ pub(super) fn choose(
                 None => choice.given.push(ip),
             }
         }
-        limit_to_one_per_family(&mut choice, &held);
+        limit_to_one_per_family(&mut choice, &current);
         return choice;
     }
     for family in spec.ip_families.unwrap_or_else(|| vec!["IPv4".to_owned()]) {
         let is_v4 = family == "IPv4";
-        let kept = held.iter().find(|ip| ip.is_ipv4() == is_v4).copied();
+        let kept = current.iter().find(|ip| ip.is_ipv4() == is_v4).copied();
         let mut all = fitting.iter().flat_map(|pool| pool.addresses()).filter(|ip| ip.is_ipv4() == is_v4);
         match kept.or_else(|| all.find(|ip| is_free(ip))) {
             Some(ip) => choice.given.push(ip),
@@ -100,11 +103,11 @@ pub(super) fn choose(
 }
 
 /// Quotas count Services, so one Service must not take a whole pool. It keeps those that it has.
-fn limit_to_one_per_family(choice: &mut Choice, held: &[IpAddr]) {
+fn limit_to_one_per_family(choice: &mut Choice, current: &[IpAddr]) {
     let mut families: BTreeSet<bool> =
-        choice.given.iter().filter(|ip| held.contains(ip)).map(IpAddr::is_ipv4).collect();
+        choice.given.iter().filter(|ip| current.contains(ip)).map(IpAddr::is_ipv4).collect();
     let requested = choice.given.len();
-    choice.given.retain(|ip| held.contains(ip) || families.insert(ip.is_ipv4()));
+    choice.given.retain(|ip| current.contains(ip) || families.insert(ip.is_ipv4()));
     if choice.given.len() < requested {
         choice.missing = Some("a Service can request only one address of each family".to_owned());
     }
@@ -233,8 +236,8 @@ mod tests {
         let pools = [pool("a", json!({"addresses": ["192.0.2.0/29"]}))];
         let asks = |ip: &str| service("a", "", json!({"/metadata/annotations": {REQUESTED: ip}}));
         assert_eq!(given(&pools, &[], &asks("192.0.2.4")).unwrap(), ["192.0.2.4"]);
-        let held = service("h", "192.0.2.4", json!({"/metadata/annotations": {SHARED: "k"}}));
-        let others = std::slice::from_ref(&held);
+        let current = service("h", "192.0.2.4", json!({"/metadata/annotations": {SHARED: "k"}}));
+        let others = std::slice::from_ref(&current);
         for (ip, why) in [
             ("192.0.2.4", "the same sharing key"),
             ("192.0.2.9", "no pool"),
@@ -255,13 +258,13 @@ mod tests {
 
     #[test]
     fn namespaces_share_an_address_only_if_its_pool_lists_them() {
-        let held = [service("h", "192.0.2.4", json!({"/metadata/annotations": {SHARED: "k"}}))];
+        let current = [service("h", "192.0.2.4", json!({"/metadata/annotations": {SHARED: "k"}}))];
         let more = json!({"/metadata/annotations": {SHARED: "k"}, "/metadata/namespace": "m", "/spec/ports": []});
         for (namespaces, has, shares) in
             [(json!([]), "", false), (json!([]), "192.0.2.4", true), (json!(["m", "n"]), "", true)]
         {
             let pools = [pool("a", json!({"addresses": ["192.0.2.4/32"], "namespaces": namespaces}))];
-            assert_eq!(given(&pools, &held, &service("s", has, more.clone())).is_ok(), shares);
+            assert_eq!(given(&pools, &current, &service("s", has, more.clone())).is_ok(), shares);
         }
     }
 }

@@ -35,12 +35,12 @@ pub(super) enum Step {
 /// Admission has checked that the class allows expansion.
 pub(super) fn plan(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<Step> {
     let status = claim.status.as_ref()?;
-    let held = amount(status.capacity.as_ref()?.get(STORAGE)?);
+    let capacity = amount(status.capacity.as_ref()?.get(STORAGE)?);
     let modification = modification(claim, status);
     if modification != status.modify_volume_status {
         return Some(Step::Modify(modification));
     }
-    if request(claim) <= held {
+    if request(claim) <= capacity {
         return None;
     }
     let grown = volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()?.get(STORAGE));
@@ -50,7 +50,7 @@ pub(super) fn plan(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> 
     let allocated = status.allocated_resources.as_ref().and_then(|allocated| allocated.get(STORAGE));
     Some(match (state.map(String::as_str), allocated) {
         // The node may have grown the volume already, so this attempt ends before another begins.
-        (Some(IN_PROGRESS), Some(size)) if amount(size) > held => Step::Expand(size.clone()),
+        (Some(IN_PROGRESS), Some(size)) if amount(size) > capacity => Step::Expand(size.clone()),
         // The disk may have room by now.
         (Some(INFEASIBLE), Some(size)) if amount(size) == amount(&wanted) => Step::Expand(wanted),
         _ => Step::Begin(wanted),

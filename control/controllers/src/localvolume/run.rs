@@ -182,8 +182,8 @@ impl Controller {
             }
         }
         self.volumes.delete(volume, DeleteParams::default()).await?;
-        let Some(held) = self.volumes.get(&ObjectKey::of(volume)) else { return Ok(()) };
-        let mut freed = held.as_ref().clone();
+        let Some(current) = self.volumes.get(&ObjectKey::of(volume)) else { return Ok(()) };
+        let mut freed = current.as_ref().clone();
         freed.metadata.finalizers.get_or_insert_default().retain(|finalizer| finalizer != FINALIZER);
         self.volumes.replace(&freed).await.map(drop)
     }

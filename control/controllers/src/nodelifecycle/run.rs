@@ -14,7 +14,7 @@ use skep_reconcile::{Reconciler, Requeue};
 use tracing::warn;
 
 use super::plan::{self, Observed, Plan};
-use super::zone::{Census, Pace, Turns, zone_of};
+use super::zone::{Census, Pace, ZoneLimiter, zone_of};
 use crate::context::{Context, normal, now, wait, warning};
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, name, namespace, uid, with_keys_of};
@@ -29,7 +29,7 @@ pub(crate) async fn run(context: Context, settings: NodeHealth) {
     let nodes = Objects::cluster(&context.informers);
     let controller = Controller {
         census: Census::new(&nodes),
-        turns: Mutex::default(),
+        limiter: Mutex::default(),
         nodes,
         leases: Objects::namespaced(&context.informers),
         of_node: pod::by_node(&pods),
@@ -56,7 +56,7 @@ pub(crate) async fn run(context: Context, settings: NodeHealth) {
 struct Controller {
     nodes: Objects<Node>,
     census: Census,
-    turns: Mutex<Turns>,
+    limiter: Mutex<ZoneLimiter>,
     leases: Objects<Lease>,
     pods: Objects<Pod>,
     of_node: Index<Pod>,
@@ -165,7 +165,7 @@ impl Controller {
             Pace::Withdrawn => false,
             _ if plan::has_eviction_taint(node) => true,
             Pace::Halted => false,
-            Pace::Every(interval) => self.turns.lock().take(&zone, name, interval, Instant::now()),
+            Pace::Every(interval) => self.limiter.lock().take(&zone, name, interval, Instant::now()),
         }
     }
 

@@ -84,9 +84,9 @@ impl Census {
 
 /// The node that was last tainted in each zone, and when.
 #[derive(Default)]
-pub(super) struct Turns(HashMap<String, (String, Instant)>);
+pub(super) struct ZoneLimiter(HashMap<String, (String, Instant)>);
 
-impl Turns {
+impl ZoneLimiter {
     /// Whether a node may be tainted now. It keeps its turn until the next node's, in case the
     /// write fails.
     pub(super) fn take(&mut self, zone: &str, node: &str, interval: Duration, now: Instant) -> bool {
@@ -124,9 +124,9 @@ mod tests {
 
     #[test]
     fn each_zone_has_one_turn_in_an_interval() {
-        let (mut turns, start) = (Turns::default(), Instant::now());
+        let (mut limiter, start) = (ZoneLimiter::default(), Instant::now());
         let mut take =
-            |zone, node, at_s| turns.take(zone, node, Duration::from_secs(10), start + Duration::from_secs(at_s));
+            |zone, node, at_s| limiter.take(zone, node, Duration::from_secs(10), start + Duration::from_secs(at_s));
         assert!(take("a", "1", 0) && take("b", "2", 0));
         assert!(!take("a", "3", 9) && take("a", "1", 9));
         assert!(take("a", "3", 10) && !take("a", "4", 19));

@@ -31,8 +31,8 @@ impl History {
     /// Drops entries too old for any rule. An empty history starts with the current count, so that
     /// a restarted controller does not scale down at once.
     pub(super) fn prepare(&mut self, limits: &Limits<'_>) {
-        for held in [&mut self.recommended, &mut self.changes] {
-            held.retain(|(at, _)| limits.now.duration_since(*at) < KEPT);
+        for events in [&mut self.recommended, &mut self.changes] {
+            events.retain(|(at, _)| limits.now.duration_since(*at) < KEPT);
         }
         if self.recommended.is_empty() {
             self.recommended.push((limits.now, limits.current));
@@ -144,7 +144,7 @@ impl History {
 /// The scale-up and scale-down rules.
 pub(super) fn rules(spec: &HorizontalPodAutoscalerSpec) -> [Option<&HPAScalingRules>; 2] {
     let behavior = spec.behavior.as_ref();
-    [behavior.and_then(|held| held.scale_up.as_ref()), behavior.and_then(|held| held.scale_down.as_ref())]
+    [behavior.and_then(|it| it.scale_up.as_ref()), behavior.and_then(|it| it.scale_down.as_ref())]
 }
 
 #[cfg(test)]
@@ -184,8 +184,8 @@ mod tests {
         let spec = spec(json!({"scaleUp": {"stabilizationWindowSeconds": 60}}));
         let mut history = History::default();
         history.prepare(&limits(&spec, 5, 0));
-        let held = history.stabilize(9, &limits(&spec, 5, 30));
-        assert_eq!((held.0, held.1), (5, "ScaleUpStabilized"));
+        let stabilized = history.stabilize(9, &limits(&spec, 5, 30));
+        assert_eq!((stabilized.0, stabilized.1), (5, "ScaleUpStabilized"));
         assert_eq!(history.stabilize(8, &limits(&spec, 5, 61)).0, 8);
     }
 

@@ -27,16 +27,16 @@ impl Metrics {
         spec: &MetricSpec,
         resources: &Resources,
     ) -> Result<Reading, String> {
-        if let Some(held) = &spec.resource {
-            self.resource(namespace, selector, &held.name, None).await.map(Reading::Pods)
-        } else if let Some(held) = &spec.container_resource {
-            self.resource(namespace, selector, &held.name, Some(&held.container)).await.map(Reading::Pods)
-        } else if let Some(held) = &spec.pods {
-            self.pods(namespace, selector, &held.metric).await.map(Reading::Pods)
-        } else if let Some(held) = &spec.object {
-            self.object(namespace, held, resources).await.map(Reading::Value)
-        } else if let Some(held) = &spec.external {
-            self.external(namespace, &held.metric).await.map(Reading::Value)
+        if let Some(source) = &spec.resource {
+            self.resource(namespace, selector, &source.name, None).await.map(Reading::Pods)
+        } else if let Some(source) = &spec.container_resource {
+            self.resource(namespace, selector, &source.name, Some(&source.container)).await.map(Reading::Pods)
+        } else if let Some(source) = &spec.pods {
+            self.pods(namespace, selector, &source.metric).await.map(Reading::Pods)
+        } else if let Some(source) = &spec.object {
+            self.object(namespace, source, resources).await.map(Reading::Value)
+        } else if let Some(source) = &spec.external {
+            self.external(namespace, &source.metric).await.map(Reading::Value)
         } else {
             Err(format!("unknown metric source type {:?}", spec.type_))
         }
@@ -121,7 +121,7 @@ impl Metrics {
     /// The path in the served API version: adapters serve v1beta1, v1beta2 or both.
     async fn custom(&self, below: &str) -> Result<String, String> {
         let group: APIGroup = self.get(&format!("/apis/{CUSTOM}"), &[]).await?;
-        let has_second = group.versions.iter().any(|held| held.version == "v1beta2");
+        let has_second = group.versions.iter().any(|version| version.version == "v1beta2");
         Ok(format!("/apis/{CUSTOM}/{}/{below}", if has_second { "v1beta2" } else { "v1beta1" }))
     }
 
@@ -153,7 +153,7 @@ fn segment(name: &str) -> impl std::fmt::Display + '_ {
 
 fn selector_of(metric: &MetricIdentifier) -> Result<String, String> {
     let selector = metric.selector.as_ref().map(LabelSelector::from_api).transpose();
-    selector.map(|held| held.unwrap_or_default().to_string()).map_err(|error| error.to_string())
+    selector.map(|it| it.unwrap_or_default().to_string()).map_err(|error| error.to_string())
 }
 
 /// A quantity of a target, in thousandths.

@@ -233,26 +233,26 @@ impl Metric<'_> {
             None => format!("{name} {}", what.trim_end()),
         };
         let spec = self.spec;
-        if let Some(held) = &spec.resource {
-            of_resource(&held.name, &held.target, "resource ")
-        } else if let Some(held) = &spec.container_resource {
-            of_resource(&held.name, &held.target, "container resource ")
-        } else if let Some(held) = &spec.pods {
-            format!("pods metric {}", held.metric.name)
-        } else if let Some(held) = &spec.object {
-            format!("{} metric {}", held.described_object.kind, held.metric.name)
+        if let Some(source) = &spec.resource {
+            of_resource(&source.name, &source.target, "resource ")
+        } else if let Some(source) = &spec.container_resource {
+            of_resource(&source.name, &source.target, "container resource ")
+        } else if let Some(source) = &spec.pods {
+            format!("pods metric {}", source.metric.name)
+        } else if let Some(source) = &spec.object {
+            format!("{} metric {}", source.described_object.kind, source.metric.name)
         } else {
-            let name = spec.external.as_ref().map(|held| held.metric.name.as_str());
+            let name = spec.external.as_ref().map(|it| it.metric.name.as_str());
             format!("external metric {}", name.unwrap_or_default())
         }
     }
 
     fn failure(&self, why: &str) -> Failure {
-        let (reason, what) = if let Some(held) = &self.spec.resource {
-            let what = if held.target.average_utilization.is_some() { "utilization" } else { "usage" };
-            ("FailedGetResourceMetric", format!("failed to get {} {what}", held.name))
-        } else if let Some(held) = &self.spec.container_resource {
-            ("FailedGetContainerResourceMetric", format!("failed to get {} container metric", held.name))
+        let (reason, what) = if let Some(source) = &self.spec.resource {
+            let what = if source.target.average_utilization.is_some() { "utilization" } else { "usage" };
+            ("FailedGetResourceMetric", format!("failed to get {} {what}", source.name))
+        } else if let Some(source) = &self.spec.container_resource {
+            ("FailedGetContainerResourceMetric", format!("failed to get {} container metric", source.name))
         } else if self.spec.pods.is_some() {
             ("FailedGetPodsMetric", "failed to get pods metric value".to_owned())
         } else if self.spec.object.is_some() {
@@ -267,27 +267,27 @@ impl Metric<'_> {
         let reading = reading.map_err(Clone::clone)?;
         let mut status = MetricStatus { type_: self.spec.type_.clone(), ..MetricStatus::default() };
         let proposal;
-        if let Some(held) = &self.spec.resource {
-            proposal = self.of_resource(reading, &held.name, None, &held.target)?;
-            status.resource = Some(ResourceMetricStatus { name: held.name.clone(), current: average(proposal) });
-        } else if let Some(held) = &self.spec.container_resource {
-            proposal = self.of_resource(reading, &held.name, Some(&held.container), &held.target)?;
-            let (container, name) = (held.container.clone(), held.name.clone());
+        if let Some(source) = &self.spec.resource {
+            proposal = self.of_resource(reading, &source.name, None, &source.target)?;
+            status.resource = Some(ResourceMetricStatus { name: source.name.clone(), current: average(proposal) });
+        } else if let Some(source) = &self.spec.container_resource {
+            proposal = self.of_resource(reading, &source.name, Some(&source.container), &source.target)?;
+            let (container, name) = (source.container.clone(), source.name.clone());
             status.container_resource =
                 Some(ContainerResourceMetricStatus { container, name, current: average(proposal) });
-        } else if let Some(held) = &self.spec.pods {
+        } else if let Some(source) = &self.spec.pods {
             proposal =
-                self.of_pods(reading, false, &Target::Average(of(target(held.target.average_value.as_ref()))?))?;
-            status.pods = Some(PodsMetricStatus { metric: held.metric.clone(), current: average(proposal) });
-        } else if let Some(held) = &self.spec.object {
+                self.of_pods(reading, false, &Target::Average(of(target(source.target.average_value.as_ref()))?))?;
+            status.pods = Some(PodsMetricStatus { metric: source.metric.clone(), current: average(proposal) });
+        } else if let Some(source) = &self.spec.object {
             let current;
-            (proposal, current) = self.of_value(reading, &held.target)?;
-            let (described_object, metric) = (held.described_object.clone(), held.metric.clone());
+            (proposal, current) = self.of_value(reading, &source.target)?;
+            let (described_object, metric) = (source.described_object.clone(), source.metric.clone());
             status.object = Some(ObjectMetricStatus { current, described_object, metric });
-        } else if let Some(held) = &self.spec.external {
+        } else if let Some(source) = &self.spec.external {
             let current;
-            (proposal, current) = self.of_value(reading, &held.target)?;
-            status.external = Some(ExternalMetricStatus { current, metric: held.metric.clone() });
+            (proposal, current) = self.of_value(reading, &source.target)?;
+            status.external = Some(ExternalMetricStatus { current, metric: source.metric.clone() });
         } else {
             return Err(format!("unknown metric source type {:?}", self.spec.type_));
         }
@@ -371,9 +371,9 @@ fn set(
 ) {
     let conditions = status.conditions.get_or_insert_default();
     let state = if holds { "True" } else { "False" };
-    let position = conditions.iter().position(|held| held.type_ == kind);
-    let since = position.and_then(|at| conditions.get(at)).filter(|held| held.status == state);
-    let since = since.and_then(|held| held.last_transition_time.clone());
+    let position = conditions.iter().position(|condition| condition.type_ == kind);
+    let since = position.and_then(|at| conditions.get(at)).filter(|it| it.status == state);
+    let since = since.and_then(|it| it.last_transition_time.clone());
     let condition = HorizontalPodAutoscalerCondition {
         type_: kind.to_owned(),
         status: state.to_owned(),
@@ -383,7 +383,7 @@ fn set(
         observed_generation: status.observed_generation,
     };
     match position.and_then(|at| conditions.get_mut(at)) {
-        Some(held) => *held = condition,
+        Some(current) => *current = condition,
         None => conditions.push(condition),
     }
 }

@@ -67,17 +67,18 @@ pub(super) fn requests(
     for pod in pods {
         let Some(spec) = &pod.spec else { continue };
         let sidecars = spec.init_containers.iter().flatten().filter(|init| init.restart_policy.is_some());
-        let wanted = sidecars.chain(&spec.containers).filter(|held| container.is_none_or(|name| held.name == name));
-        let of_pod = spec.resources.as_ref().and_then(|held| millis(held.requests.as_ref()?.get(resource)?));
+        let wanted =
+            sidecars.chain(&spec.containers).filter(|sidecar| container.is_none_or(|name| sidecar.name == name));
+        let of_pod = spec.resources.as_ref().and_then(|it| millis(it.requests.as_ref()?.get(resource)?));
         let mut sum = 0_i64;
-        for held in wanted {
-            let request = held.resources.as_ref().and_then(|held| millis(held.requests.as_ref()?.get(resource)?));
+        for entry in wanted {
+            let request = entry.resources.as_ref().and_then(|it| millis(it.requests.as_ref()?.get(resource)?));
             match (request, of_pod) {
                 (Some(request), _) => sum = sum.saturating_add(request),
                 (None, Some(_)) if container.is_none() => {}
                 (None, _) => {
                     let pod = name(pod.as_ref());
-                    return Err(format!("missing request for {resource} in container {} of Pod {pod}", held.name));
+                    return Err(format!("missing request for {resource} in container {} of Pod {pod}", entry.name));
                 }
             }
         }

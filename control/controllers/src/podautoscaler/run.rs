@@ -41,7 +41,7 @@ pub(crate) async fn run(context: Context) {
     let keys = queue.clone();
     controller.autoscalers.informer().on_change(move |change| {
         // Ignore the controller's own status updates.
-        let generation = |held: Option<&Arc<HorizontalPodAutoscaler>>| held.map(|held| held.metadata.generation);
+        let generation = |entry: Option<&Arc<HorizontalPodAutoscaler>>| entry.map(|it| it.metadata.generation);
         if generation(change.old.as_ref()) != generation(change.new.as_ref())
             && let Some(autoscaler) = change.latest()
         {
@@ -131,7 +131,7 @@ impl Reconciler for Controller {
         for (kind, reason, message) in events {
             self.recorder.event(kind, reference(observed.autoscaler.as_ref()), reason, message);
         }
-        self.autoscalers.update_status(&observed.autoscaler, |held| held.status = Some(status)).await?;
+        self.autoscalers.update_status(&observed.autoscaler, |it| it.status = Some(status)).await?;
         Ok(Requeue::After(PERIOD))
     }
 }
@@ -180,8 +180,8 @@ impl Controller {
         memory.entry(key.clone()).or_default().selector = Some(selector.clone());
         let mut others: Vec<String> = memory
             .iter()
-            .filter(|(other, held)| {
-                let counts = |pod: &Arc<Pod>| held.selector.as_ref().is_some_and(|selector| selects(selector, pod));
+            .filter(|(other, it)| {
+                let counts = |pod: &Arc<Pod>| it.selector.as_ref().is_some_and(|selector| selects(selector, pod));
                 other.namespace == key.namespace && *other != key && pods.iter().any(counts)
             })
             .map(|(other, _)| other.to_string())

@@ -67,8 +67,8 @@ struct DescribedObject {
 /// these containers are left out.
 pub(super) fn of_resource(pods: Vec<PodMetrics>, resource: &str, container: Option<&str>) -> Samples {
     let sample = |pod: PodMetrics| {
-        let wanted = pod.containers.iter().filter(|held| container.is_none_or(|name| held.name == name));
-        let values: Option<Vec<i64>> = wanted.map(|held| millis(held.usage.get(resource)?)).collect();
+        let wanted = pod.containers.iter().filter(|it| container.is_none_or(|name| it.name == name));
+        let values: Option<Vec<i64>> = wanted.map(|it| millis(it.usage.get(resource)?)).collect();
         let value = values.filter(|values| !values.is_empty())?.iter().sum();
         let window = pod.window.parse().unwrap_or(SignedDuration::ZERO);
         Some((pod.metadata.name?, Sample { value, at: pod.timestamp, window }))
@@ -78,16 +78,16 @@ pub(super) fn of_resource(pods: Vec<PodMetrics>, resource: &str, container: Opti
 
 /// Values of a custom metric by the name of the object.
 pub(super) fn of_metric(values: Vec<MetricValue>) -> Samples {
-    let sample = |held: MetricValue| {
-        let window = SignedDuration::from_secs(held.window_seconds.unwrap_or(60));
-        Some((held.described_object.name, Sample { value: millis(&held.value)?, at: held.timestamp, window }))
+    let sample = |it: MetricValue| {
+        let window = SignedDuration::from_secs(it.window_seconds.unwrap_or(60));
+        Some((it.described_object.name, Sample { value: millis(&it.value)?, at: it.timestamp, window }))
     };
     values.into_iter().filter_map(sample).collect()
 }
 
 /// The sum of an external metric's values, in thousandths.
 pub(super) fn sum(values: &[MetricValue]) -> i64 {
-    values.iter().filter_map(|held| millis(&held.value)).fold(0, i64::saturating_add)
+    values.iter().filter_map(|it| millis(&it.value)).fold(0, i64::saturating_add)
 }
 
 /// A quantity in thousandths.
@@ -117,7 +117,7 @@ mod tests {
         let all = of_resource(list().items, "cpu", None);
         assert_eq!(all.keys().collect::<Vec<_>>(), ["x"]);
         assert_eq!((all["x"].value, all["x"].window), (1100, SignedDuration::from_millis(15_500)));
-        let of_a: Vec<i64> = of_resource(list().items, "cpu", Some("a")).values().map(|held| held.value).collect();
+        let of_a: Vec<i64> = of_resource(list().items, "cpu", Some("a")).values().map(|it| it.value).collect();
         assert_eq!(of_a, [100, 7]);
     }
 }

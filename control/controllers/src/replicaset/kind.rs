@@ -82,12 +82,12 @@ impl Replicated for ReplicationController {
 }
 
 fn read_status(status: ReplicationControllerStatus) -> ReplicaSetStatus {
-    let read = |held: ReplicationControllerCondition| ReplicaSetCondition {
-        last_transition_time: held.last_transition_time,
-        message: held.message,
-        reason: held.reason,
-        status: Some(held.status),
-        type_: Some(held.type_),
+    let read = |condition: ReplicationControllerCondition| ReplicaSetCondition {
+        last_transition_time: condition.last_transition_time,
+        message: condition.message,
+        reason: condition.reason,
+        status: Some(condition.status),
+        type_: Some(condition.type_),
     };
     ReplicaSetStatus {
         available_replicas: status.available_replicas,
@@ -100,12 +100,12 @@ fn read_status(status: ReplicationControllerStatus) -> ReplicaSetStatus {
     }
 }
 
-fn write_condition(held: ReplicaSetCondition) -> ReplicationControllerCondition {
+fn write_condition(condition: ReplicaSetCondition) -> ReplicationControllerCondition {
     ReplicationControllerCondition {
-        last_transition_time: held.last_transition_time,
-        message: held.message,
-        reason: held.reason,
-        status: held.status.unwrap_or_default(),
-        type_: held.type_.unwrap_or_default(),
+        last_transition_time: condition.last_transition_time,
+        message: condition.message,
+        reason: condition.reason,
+        status: condition.status.unwrap_or_default(),
+        type_: condition.type_.unwrap_or_default(),
     }
 }

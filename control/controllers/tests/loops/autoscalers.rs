@@ -43,8 +43,8 @@ async fn serve_metric(client: &Client, value: &str) {
 /// Status and reason of a condition.
 fn condition(autoscaler: &HorizontalPodAutoscaler, kind: &str) -> Option<(String, String)> {
     let conditions = autoscaler.status.as_ref()?.conditions.iter().flatten();
-    let held = conditions.into_iter().find(|held| held.type_ == kind)?;
-    Some((held.status.clone(), held.reason.clone()?))
+    let current = conditions.into_iter().find(|condition| condition.type_ == kind)?;
+    Some((current.status.clone(), current.reason.clone()?))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -89,9 +89,9 @@ async fn replicas_follow_a_metric_within_their_bounds() {
     let patch = Patch::Merge(json!({"spec": {"metrics": [nothing]}}));
     autoscalers.patch("web", &PatchParams::default(), &patch).await.unwrap();
     let refuses = async || {
-        let held = autoscalers.get("web").await.unwrap();
-        condition(&held, "ScalingActive") == Some(("False".to_owned(), "FailedGetResourceMetric".to_owned()))
-            && condition(&held, "AbleToScale").is_some_and(|(status, _)| status == "True")
+        let autoscaler = autoscalers.get("web").await.unwrap();
+        condition(&autoscaler, "ScalingActive") == Some(("False".to_owned(), "FailedGetResourceMetric".to_owned()))
+            && condition(&autoscaler, "AbleToScale").is_some_and(|(status, _)| status == "True")
     };
     eventually("pods stay where nothing is known", refuses).await;
     replicas(4).await;

@@ -38,10 +38,11 @@ async fn services_get_addresses_of_pools_and_give_them_back() {
     assert!(refused.contains("spec.addresses[0]") && refused.contains("must be a prefix such as"), "{refused}");
 
     pools.create(&PostParams::default(), &pool("192.0.2.7-192.0.2.7")).await.unwrap();
-    let held = async |name: &str| address(&services.get(name).await.unwrap());
-    eventually("one has the only address", async || held("a").await.is_some() || held("b").await.is_some()).await;
-    let (first, second) = if held("a").await.is_some() { ("a", "b") } else { ("b", "a") };
-    assert_eq!(held(first).await.unwrap(), "192.0.2.7");
+    let address_of = async |name: &str| address(&services.get(name).await.unwrap());
+    eventually("one has the only address", async || address_of("a").await.is_some() || address_of("b").await.is_some())
+        .await;
+    let (first, second) = if address_of("a").await.is_some() { ("a", "b") } else { ("b", "a") };
+    assert_eq!(address_of(first).await.unwrap(), "192.0.2.7");
     eventually("the other is told why", async || {
         let status = services.get(second).await.unwrap().status.unwrap_or_default();
         let conditions = status.conditions.unwrap_or_default();
@@ -49,7 +50,7 @@ async fn services_get_addresses_of_pools_and_give_them_back() {
     })
     .await;
     services.delete(first, &DeleteParams::default()).await.unwrap();
-    eventually("the other has it now", async || held(second).await.is_some()).await;
+    eventually("the other has it now", async || address_of(second).await.is_some()).await;
 
     let internal = Patch::Merge(json!({"spec": {"type": "ClusterIP"}}));
     services.patch(second, &PatchParams::default(), &internal).await.unwrap();

@@ -199,9 +199,9 @@ async fn a_volume_is_attached_until_no_node_has_mounted_it() {
     storage.claim_is("data", "Bound").await;
     storage.add_pod("web", json!({"persistentVolumeClaim": {"claimName": "data"}})).await;
     let attachments: Api<VolumeAttachment> = Api::all(cluster.client());
-    let held = async || attachments.list(&ListParams::default()).await.unwrap().items;
-    eventually("the volume is attached", async || !held().await.is_empty()).await;
-    let spec = held().await.remove(0).spec;
+    let list = async || attachments.list(&ListParams::default()).await.unwrap().items;
+    eventually("the volume is attached", async || !list().await.is_empty()).await;
+    let spec = list().await.remove(0).spec;
     assert_eq!((spec.attacher.as_str(), spec.node_name.as_str()), ("example.com", "small"));
 
     let driver = json!({"name": "example.com", "nodeID": "small", "allocatable": {"count": 1}});
@@ -223,9 +223,9 @@ async fn a_volume_is_attached_until_no_node_has_mounted_it() {
     report(json!(["kubernetes.io/csi/example.com^h"])).await;
     storage.pods.delete("web", &DeleteParams::default()).await.unwrap();
     eventually("the pod is gone", async || storage.pods.get_opt("web").await.unwrap().is_none()).await;
-    assert_eq!(held().await.len(), 1);
+    assert_eq!(list().await.len(), 1);
     report(Value::Null).await;
-    eventually("the volume is detached", async || held().await.is_empty()).await;
+    eventually("the volume is detached", async || list().await.is_empty()).await;
     cluster.stop().await;
 }
 

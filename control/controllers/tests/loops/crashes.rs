@@ -107,9 +107,9 @@ async fn a_stateful_set_gets_its_claims_though_its_controllers_are_killed_after_
     };
     cluster.eventually_despite_crashes("both pods have a volume", available).await;
     let claims: Api<PersistentVolumeClaim> = Api::default_namespaced(client.clone());
-    let held = claims.list(&ListParams::default()).await.unwrap().items;
-    let held: BTreeSet<_> = held.into_iter().map(|claim| claim.spec.unwrap().volume_name.unwrap()).collect();
-    assert_eq!(held, ["first", "second"].map(str::to_owned).into());
+    let listed = claims.list(&ListParams::default()).await.unwrap().items;
+    let listed: BTreeSet<_> = listed.into_iter().map(|claim| claim.spec.unwrap().volume_name.unwrap()).collect();
+    assert_eq!(listed, ["first", "second"].map(str::to_owned).into());
     db.delete("db", &DeleteParams::background()).await.unwrap();
     let gone = async || {
         let claims = claims.list(&ListParams::default()).await.unwrap().items;

@@ -38,7 +38,7 @@ async fn job_that_holds_a_pod(client: &Client, namespace: &str) -> (Api<Job>, Ap
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_held_pod_goes_with_its_job_or_its_namespace() {
+async fn a_pod_with_a_finalizer_goes_with_its_job_or_its_namespace() {
     let cluster = Cluster::start().await;
     let client = cluster.client();
     let (jobs, pods) = job_that_holds_a_pod(&client, "stays").await;

@@ -45,7 +45,7 @@ async fn condition(client: &Client, name: &str, kind: &str) -> String {
     let mut reason = String::new();
     eventually(&format!("{name} is {kind}"), async || {
         let conditions = status(client, name).await.conditions.unwrap_or_default();
-        let found = conditions.into_iter().find(|held| held.type_ == kind && held.status == "True");
+        let found = conditions.into_iter().find(|condition| condition.type_ == kind && condition.status == "True");
         reason = found.as_ref().and_then(|found| found.reason.clone()).unwrap_or_default();
         found.is_some()
     })

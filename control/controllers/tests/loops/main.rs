@@ -265,20 +265,20 @@ async fn each_node_has_a_range_of_its_own_until_there_is_none_left() {
     for name in &names[1..] {
         cluster.add_node(name, "8").await;
     }
-    let mut held = std::collections::BTreeMap::new();
+    let mut current = std::collections::BTreeMap::new();
     eventually("all blocks are allocated", async || {
         for name in names {
             if let Some(range) = range(name).await {
-                held.insert(name, range);
+                current.insert(name, range);
             }
         }
-        held.len() == 4
+        current.len() == 4
     })
     .await;
-    let ranges: std::collections::BTreeSet<&String> = held.values().collect();
-    assert_eq!(ranges.len(), 4, "{held:?}");
-    let (goes, block) = held.iter().find(|(name, _)| **name != "small").unwrap();
-    let waits = names.into_iter().find(|name| !held.contains_key(name)).unwrap();
+    let ranges: std::collections::BTreeSet<&String> = current.values().collect();
+    assert_eq!(ranges.len(), 4, "{current:?}");
+    let (goes, block) = current.iter().find(|(name, _)| **name != "small").unwrap();
+    let waits = names.into_iter().find(|name| !current.contains_key(name)).unwrap();
     nodes.delete(goes, &DeleteParams::default()).await.unwrap();
     eventually("the block that was given back is used", async || range(waits).await.as_ref() == Some(block)).await;
     cluster.stop().await;

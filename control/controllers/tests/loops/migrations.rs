@@ -29,7 +29,10 @@ async fn migrate(client: &Client, name: &str, group: &str, resource: &str) -> St
     let mut outcome = None;
     eventually("the migration ends", async || {
         let conditions = migrations.get(name).await.unwrap().status.unwrap_or_default().conditions;
-        outcome = conditions.into_iter().flatten().find(|held| held.status == "True" && held.type_ != "Running");
+        outcome = conditions
+            .into_iter()
+            .flatten()
+            .find(|condition| condition.status == "True" && condition.type_ != "Running");
         outcome.is_some()
     })
     .await;

@@ -186,15 +186,15 @@ async fn a_deployment_that_recreates_has_no_old_pod_beside_a_new_one() {
     create(&client, "anew", "one", json!({"replicas": 3, "strategy": {"type": "Recreate"}})).await;
     rolled_out(&client, "anew", 3).await;
     let pods: Api<Pod> = Api::default_namespaced(client.clone());
-    let held = pods.list(&ListParams::default()).await.unwrap();
+    let listed = pods.list(&ListParams::default()).await.unwrap();
     let name = |pod: &Pod| pod.metadata.name.clone().unwrap();
-    let mut old: BTreeSet<String> = held.items.iter().map(name).collect();
+    let mut old: BTreeSet<String> = listed.items.iter().map(name).collect();
     assert_eq!(old.len(), 3);
     set_image(&client, "anew", "two").await;
     rolled_out(&client, "anew", 3).await;
 
     // The order of watch events shows which pods existed at the same time.
-    let events = pods.watch(&WatchParams::default(), &held.metadata.resource_version.unwrap()).await.unwrap();
+    let events = pods.watch(&WatchParams::default(), &listed.metadata.resource_version.unwrap()).await.unwrap();
     let mut events = std::pin::pin!(events);
     let mut added = 0;
     while added < 3 {

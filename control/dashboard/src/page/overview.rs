@@ -11,7 +11,7 @@ use skep_registry::human_duration;
 
 use crate::frame::Page;
 use crate::kind::{EVENTS, Kind, PODS};
-use crate::summary::{Key, Trouble};
+use crate::summary::{Key, Problem};
 use crate::tone::Tone;
 use crate::visit::Visit;
 
@@ -20,7 +20,7 @@ const TILES: [&str; 7] =
     ["nodes", "pods", "deployments", "statefulsets", "daemonsets", "jobs", "persistentvolumeclaims"];
 
 /// Maximum problems listed per kind, and maximum warnings.
-const TROUBLES_MAX: usize = 8;
+const PROBLEMS_MAX: usize = 8;
 const WARNINGS_MAX: usize = 12;
 
 pub(crate) async fn show(visit: &Visit) -> Response<Body> {
@@ -36,7 +36,7 @@ pub(crate) async fn show(visit: &Visit) -> Response<Body> {
         h1 { (title) }
         div #live {
             @if allowed.is_empty() { p.problem { "You are not allowed to list anything here. Ask an administrator for a role." } }
-            @else { (troubles(visit, &allowed, now)) }
+            @else { (problems(visit, &allowed, now)) }
             div.tiles { @for kind in allowed.iter().filter(|kind| kind.plural != EVENTS.plural) { (tile(visit, kind)) } }
             @if allowed.iter().any(|kind| kind.plural == EVENTS.plural) { (warnings(visit, now)) }
         }
@@ -45,10 +45,10 @@ pub(crate) async fn show(visit: &Visit) -> Response<Body> {
 }
 
 /// Objects that need attention.
-fn troubles(visit: &Visit, allowed: &[&Kind<'_>], now: Timestamp) -> Markup {
+fn problems(visit: &Visit, allowed: &[&Kind<'_>], now: Timestamp) -> Markup {
     let found = allowed.iter().filter(|kind| kind.plural != EVENTS.plural);
     let namespace = visit.namespace.as_deref();
-    let found = found.map(|kind| (kind, visit.summary.troubles(kind.plural, namespace, now, TROUBLES_MAX)));
+    let found = found.map(|kind| (kind, visit.summary.problems(kind.plural, namespace, now, PROBLEMS_MAX)));
     let found: Vec<_> = found.filter(|(_, (count, _))| *count > 0).collect();
     html! {
         section aria-labelledby="attention" {
@@ -56,13 +56,13 @@ fn troubles(visit: &Visit, allowed: &[&Kind<'_>], now: Timestamp) -> Markup {
             @if found.is_empty() { p.calm { "Nothing." } }
             @else {
                 ul.troubles {
-                    @for (kind, (count, troubles)) in &found {
-                        @for (key, trouble) in troubles {
-                            li { (line(visit, kind, key, trouble, now)) }
+                    @for (kind, (count, problems)) in &found {
+                        @for (key, problem) in problems {
+                            li { (line(visit, kind, key, problem, now)) }
                         }
-                        @if *count > troubles.len() {
+                        @if *count > problems.len() {
                             li { a href=(visit.link(&format!("/ui/{}", kind.section()))) {
-                                (count - troubles.len()) " more " (kind.title.to_lowercase())
+                                (count - problems.len()) " more " (kind.title.to_lowercase())
                             } }
                         }
                     }
@@ -72,15 +72,15 @@ fn troubles(visit: &Visit, allowed: &[&Kind<'_>], now: Timestamp) -> Markup {
     }
 }
 
-fn line(visit: &Visit, kind: &Kind<'_>, (namespace, name): &Key, trouble: &Trouble, now: Timestamp) -> Markup {
+fn line(visit: &Visit, kind: &Kind<'_>, (namespace, name): &Key, problem: &Problem, now: Timestamp) -> Markup {
     html! {
-        span.state.bad { (trouble.reason) }
+        span.state.bad { (problem.reason) }
         span.object {
             (kind.kind) " " a href=(visit.link(&kind.page_path(namespace, name))) { (name) }
             @if kind.namespaced && visit.namespace.is_none() { span.in { " in " (namespace) } }
         }
-        span.message { (trouble.message) }
-        (age(trouble.since, now))
+        span.message { (problem.message) }
+        (age(problem.since, now))
     }
 }
 
@@ -122,7 +122,7 @@ fn bar(counts: &BTreeMap<&'static str, usize>, total: usize) -> Markup {
 
 /// The latest events that are warnings.
 fn warnings(visit: &Visit, now: Timestamp) -> Markup {
-    let (count, warnings) = visit.summary.troubles(EVENTS.plural, visit.namespace.as_deref(), now, WARNINGS_MAX);
+    let (count, warnings) = visit.summary.problems(EVENTS.plural, visit.namespace.as_deref(), now, WARNINGS_MAX);
     html! {
         section aria-labelledby="warnings" {
             h2 #warnings { "Warnings" }

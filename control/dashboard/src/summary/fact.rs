@@ -17,12 +17,12 @@ const USUAL: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 pub(crate) struct Fact {
     /// The class that it is counted in, e.g. `Running`.
     pub class: &'static str,
-    pub trouble: Option<Trouble>,
+    pub problem: Option<Problem>,
 }
 
 /// A problem of an object.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Trouble {
+pub(crate) struct Problem {
     /// E.g. `CrashLoopBackOff`.
     pub reason: String,
     pub message: String,
@@ -68,9 +68,9 @@ struct Condition {
 }
 
 impl Condition {
-    fn trouble(&self, grace_s: i64) -> Trouble {
+    fn problem(&self, grace_s: i64) -> Problem {
         let reason = if self.reason.is_empty() { &self.kind } else { &self.reason };
-        Trouble {
+        Problem {
             reason: reason.clone(),
             message: self.message.clone(),
             since: self.last_transition_time,
@@ -124,7 +124,7 @@ pub(super) fn pod(object: &RawObject) -> Option<Fact> {
 }
 
 fn pod_fact(Object { metadata, status, .. }: Object<Nothing, PodStatus>) -> Fact {
-    let fact = |class, trouble| Fact { class, trouble };
+    let fact = |class, problem| Fact { class, problem };
     let of_job = metadata.owner_references.iter().any(|owner| owner.kind == "Job");
     match &*status.phase {
         _ if metadata.deletion_timestamp.is_some() => return fact("Ending", None),
@@ -132,35 +132,35 @@ fn pod_fact(Object { metadata, status, .. }: Object<Nothing, PodStatus>) -> Fact
         "Failed" => {
             let reason = if status.reason.is_empty() { "Failed".to_owned() } else { status.reason };
             let since = metadata.creation_timestamp;
-            let trouble = Trouble { reason, message: status.message, since, ..Trouble::default() };
+            let problem = Problem { reason, message: status.message, since, ..Problem::default() };
             // The Job starts another pod, or reports the failure itself.
-            return fact("Failed", Some(trouble).filter(|_| !of_job));
+            return fact("Failed", Some(problem).filter(|_| !of_job));
         }
         _ => {}
     }
     let mut containers = status.init_container_statuses.iter().chain(&status.container_statuses);
     let stuck = containers.find_map(|container| {
         let waiting = container.state.waiting.as_ref().filter(|waiting| !USUAL.contains(&&*waiting.reason))?;
-        Some(Trouble {
+        Some(Problem {
             reason: waiting.reason.clone(),
             message: format!("{}: {}", container.name, waiting.message),
             since: find(&status.conditions, "Ready", "False").and_then(|ready| ready.last_transition_time),
-            ..Trouble::default()
+            ..Problem::default()
         })
     });
     if stuck.is_some() {
         return fact("Failing", stuck);
     }
     if let Some(unscheduled) = find(&status.conditions, "PodScheduled", "False") {
-        return fact("Pending", Some(unscheduled.trouble(0)));
+        return fact("Pending", Some(unscheduled.problem(0)));
     }
     if status.phase == "Pending" {
         let since = metadata.creation_timestamp;
-        let slow = Trouble { reason: "SlowStart".to_owned(), since, grace_s: START_S, ..Trouble::default() };
+        let slow = Problem { reason: "SlowStart".to_owned(), since, grace_s: START_S, ..Problem::default() };
         return fact("Pending", Some(slow));
     }
     match find(&status.conditions, "Ready", "False") {
-        Some(ready) => fact("Not ready", Some(ready.trouble(READY_S))),
+        Some(ready) => fact("Not ready", Some(ready.problem(READY_S))),
         None => fact("Running", None),
     }
 }
@@ -183,12 +183,12 @@ pub(super) fn node(object: &RawObject) -> Option<Fact> {
 
 fn node_fact(Object { spec, status: Conditions { conditions }, .. }: Object<NodeSpec, Conditions>) -> Fact {
     if find(&conditions, "Ready", "True").is_none() {
-        let trouble = conditions.iter().find(|condition| condition.kind == "Ready").map(|ready| ready.trouble(0));
-        return Fact { class: "Not ready", trouble };
+        let problem = conditions.iter().find(|condition| condition.kind == "Ready").map(|ready| ready.problem(0));
+        return Fact { class: "Not ready", problem };
     }
     let pressure = conditions.iter().find(|condition| condition.kind != "Ready" && condition.status == "True");
     let class = if spec.unschedulable { "Cordoned" } else { "Ready" };
-    Fact { class, trouble: pressure.map(|pressure| pressure.trouble(0)) }
+    Fact { class, problem: pressure.map(|pressure| pressure.problem(0)) }
 }
 
 #[derive(Default, Deserialize)]
@@ -218,8 +218,8 @@ fn workload_fact(Object { spec, status, .. }: Object<WorkloadSpec, WorkloadStatu
         None => (status.desired_number_scheduled, status.number_ready),
     };
     let stuck = find(&status.conditions, "Progressing", "False");
-    let trouble = stuck.or_else(|| find(&status.conditions, "ReplicaFailure", "True"));
-    Fact { class: if ready >= wanted { "Ready" } else { "Not ready" }, trouble: trouble.map(|why| why.trouble(0)) }
+    let problem = stuck.or_else(|| find(&status.conditions, "ReplicaFailure", "True"));
+    Fact { class: if ready >= wanted { "Ready" } else { "Not ready" }, problem: problem.map(|why| why.problem(0)) }
 }
 
 pub(super) fn job(object: &RawObject) -> Option<Fact> {
@@ -231,7 +231,7 @@ pub(super) fn job(object: &RawObject) -> Option<Fact> {
         None if find(&conditions, "Suspended", "True").is_some() => "Suspended",
         None => "Running",
     };
-    Some(Fact { class, trouble: failed.map(|why| why.trouble(0)) })
+    Some(Fact { class, problem: failed.map(|why| why.problem(0)) })
 }
 
 #[derive(Default, Deserialize)]
@@ -242,11 +242,11 @@ struct ClaimStatus {
 
 pub(super) fn claim(object: &RawObject) -> Option<Fact> {
     let Object { metadata, status, .. } = decode::<Nothing, ClaimStatus>(object)?;
-    let lost = || Trouble { reason: "ClaimLost".to_owned(), since: metadata.creation_timestamp, ..Trouble::default() };
+    let lost = || Problem { reason: "ClaimLost".to_owned(), since: metadata.creation_timestamp, ..Problem::default() };
     Some(match &*status.phase {
-        "Bound" => Fact { class: "Bound", trouble: None },
-        "Lost" => Fact { class: "Lost", trouble: Some(lost()) },
-        _ => Fact { class: "Pending", trouble: None },
+        "Bound" => Fact { class: "Bound", problem: None },
+        "Lost" => Fact { class: "Lost", problem: Some(lost()) },
+        _ => Fact { class: "Pending", problem: None },
     })
 }
 
@@ -260,7 +260,7 @@ struct ServiceSpec {
 pub(super) fn service(object: &RawObject) -> Option<Fact> {
     let kind = decode::<ServiceSpec, Nothing>(object)?.spec.kind;
     let class = ["NodePort", "LoadBalancer", "ExternalName"].into_iter().find(|known| *known == kind);
-    Some(Fact { class: class.unwrap_or("ClusterIP"), trouble: None })
+    Some(Fact { class: class.unwrap_or("ClusterIP"), problem: None })
 }
 
 #[derive(Default, Deserialize)]
@@ -284,19 +284,19 @@ struct Series {
 pub(super) fn event(object: &RawObject) -> Option<Fact> {
     let event: Event = object.decode().ok()?;
     let last = event.series.and_then(|series| series.last_observed_time);
-    let trouble = Trouble {
+    let problem = Problem {
         reason: event.reason,
         message: event.message,
         about: Some((event.involved_object.kind, event.involved_object.name)),
         since: last.or(event.last_timestamp).or(event.event_time),
         grace_s: 0,
     };
-    Some(Fact { class: "Warning", trouble: Some(trouble) })
+    Some(Fact { class: "Warning", problem: Some(problem) })
 }
 
 /// An object that is only counted.
 pub(super) fn any(_: &RawObject) -> Option<Fact> {
-    Some(Fact { class: "Existing", trouble: None })
+    Some(Fact { class: "Existing", problem: None })
 }
 
 fn decode<S, T>(object: &RawObject) -> Option<Object<S, T>>
@@ -316,7 +316,7 @@ mod tests {
     fn pod(status: Value) -> (&'static str, Option<String>) {
         let pod = json!({"metadata": {"creationTimestamp": "2026-01-01T00:00:00Z"}, "status": status});
         let fact = pod_fact(serde_json::from_value(pod).unwrap());
-        (fact.class, fact.trouble.map(|trouble| trouble.reason))
+        (fact.class, fact.problem.map(|problem| problem.reason))
     }
 
     fn wrong(class: &'static str, reason: &str) -> (&'static str, Option<String>) {
@@ -349,6 +349,6 @@ mod tests {
             {"type": "MemoryPressure", "status": "True", "reason": "KubeletHasInsufficientMemory"},
             {"type": "Ready", "status": "True"}]}});
         let fact = node_fact(serde_json::from_value(full).unwrap());
-        assert_eq!((fact.class, fact.trouble.unwrap().reason), ("Ready", "KubeletHasInsufficientMemory".to_owned()));
+        assert_eq!((fact.class, fact.problem.unwrap().reason), ("Ready", "KubeletHasInsufficientMemory".to_owned()));
     }
 }

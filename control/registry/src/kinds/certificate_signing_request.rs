@@ -108,11 +108,11 @@ impl Kind for CertificateSigningRequests {
     }
 
     fn record_times(new: &mut CertificateSigningRequest, old: Option<&CertificateSigningRequest>, now: Timestamp) {
-        let held = old.map(conditions).unwrap_or_default();
+        let previous = old.map(conditions).unwrap_or_default();
         for condition in new.status.iter_mut().flat_map(|status| status.conditions.iter_mut().flatten()) {
             condition.last_update_time.get_or_insert(Time(now));
             if condition.last_transition_time.is_none() {
-                let same = held.iter().find(|old| old.type_ == condition.type_ && old.status == condition.status);
+                let same = previous.iter().find(|old| old.type_ == condition.type_ && old.status == condition.status);
                 let since = same.and_then(|old| old.last_transition_time.clone());
                 condition.last_transition_time = since.or(Some(Time(now)));
             }
@@ -345,7 +345,7 @@ mod tests {
         CertificateSigningRequests::record_times(&mut old, None, time(1).0);
         let mut new = csr(good(), json!({"conditions": [{"type": "Approved"}, {"type": "Failed"}]}));
         CertificateSigningRequests::record_times(&mut new, Some(&old), time(2).0);
-        let since = conditions(&new).iter().map(|held| held.last_transition_time.clone().unwrap());
+        let since = conditions(&new).iter().map(|condition| condition.last_transition_time.clone().unwrap());
         assert_eq!(since.collect::<Vec<_>>(), [time(1), time(2)]);
         assert_eq!(conditions(&new)[0].last_update_time, Some(time(2)));
     }

@@ -61,11 +61,11 @@ impl Kind for Nodes {
 
     /// Two nodes cannot have the same pod CIDR.
     fn allocate(new: &mut Node, old: Option<&Node>, pools: &dyn Pools) -> Allocated {
-        let held = old.map(Self::claims).unwrap_or_default();
+        let previous = old.map(Self::claims).unwrap_or_default();
         let path = Path::root("spec.podCIDRs");
         let mut errors = Errors::new();
         for (i, claim) in Self::claims(new).into_iter().enumerate() {
-            if !held.contains(&claim) && pools.is_claimed(&claim) {
+            if !previous.contains(&claim) && pools.is_claimed(&claim) {
                 errors.invalid(&path.index(i), claim.value, "the CIDR is allocated to another node");
             }
         }

@@ -181,10 +181,10 @@ fn validate_growth(
     if wanted >= before {
         return;
     }
-    let held = new.status.as_ref().and_then(|status| volume_claim::storage(status.capacity.as_ref()));
-    let held = held.and_then(|held| Quantity::try_from(held).ok()).unwrap_or_default();
+    let capacity = new.status.as_ref().and_then(|status| volume_claim::storage(status.capacity.as_ref()));
+    let capacity = capacity.and_then(|it| Quantity::try_from(it).ok()).unwrap_or_default();
     let at = Path::root("spec.resources.requests.storage");
-    if wanted <= held {
+    if wanted <= capacity {
         errors.forbidden(&at, "field can not be less than status.capacity");
     }
 }

@@ -235,10 +235,10 @@ fn retain_observed_generations(new: &mut PodStatus, old: &PodStatus) {
     if !is_set(&new.observed_generation) {
         new.observed_generation = old.observed_generation;
     }
-    let mut held: Vec<&PodCondition> = old.conditions.iter().flatten().collect();
+    let mut previous: Vec<&PodCondition> = old.conditions.iter().flatten().collect();
     for condition in new.conditions.iter_mut().flatten() {
-        let Some(i) = held.iter().position(|held| held.type_ == condition.type_) else { continue };
-        let old = held.remove(i);
+        let Some(i) = previous.iter().position(|it| it.type_ == condition.type_) else { continue };
+        let old = previous.remove(i);
         if !is_set(&condition.observed_generation) {
             condition.observed_generation = old.observed_generation;
         }
@@ -284,7 +284,7 @@ mod tests {
         Pods::prepare_for_status_update(&mut new, &old);
         let status = new.status.unwrap();
         assert_eq!((status.observed_generation, status.qos_class.as_deref()), (Some(3), Some("Burstable")));
-        let seen: Vec<_> = status.conditions.iter().flatten().map(|held| held.observed_generation).collect();
+        let seen: Vec<_> = status.conditions.iter().flatten().map(|condition| condition.observed_generation).collect();
         assert_eq!(seen, [Some(1), Some(5), Some(0)]);
     }
 

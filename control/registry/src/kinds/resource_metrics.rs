@@ -83,7 +83,7 @@ fn schema(generator: &mut SchemaGenerator, description: &str, own: (&str, Schema
         },
         "required": ["timestamp", "window", own.0],
     });
-    if let Some(properties) = schema.ensure_object().get_mut("properties").and_then(|held| held.as_object_mut()) {
+    if let Some(properties) = schema.ensure_object().get_mut("properties").and_then(|it| it.as_object_mut()) {
         properties.insert(own.0.to_owned(), own.1.to_value());
     }
     schema

@@ -15,17 +15,16 @@ type List = Option<BTreeMap<String, ApiQuantity>>;
 pub fn effective_spec(pod: &Pod) -> Cow<'_, PodSpec> {
     let Some(spec) = &pod.spec else { return Cow::Owned(PodSpec::default()) };
     let Some(status) = &pod.status else { return Cow::Borrowed(spec) };
-    let infeasible = status
-        .conditions
-        .iter()
-        .flatten()
-        .any(|held| held.type_ == "PodResizePending" && held.reason.as_deref() == Some("Infeasible"));
+    let infeasible =
+        status.conditions.iter().flatten().any(|condition| {
+            condition.type_ == "PodResizePending" && condition.reason.as_deref() == Some("Infeasible")
+        });
     let statuses = || status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
     let resized = |container: &Container| {
         let sidecar = container.restart_policy.as_deref() == Some("Always");
-        let held = statuses().find(|held| held.name == container.name && held.resources.is_some())?;
+        let current = statuses().find(|status| status.name == container.name && status.resources.is_some())?;
         let is_init = spec.init_containers.iter().flatten().any(|init| init.name == container.name);
-        (sidecar || !is_init).then(|| largest(container, held, infeasible)).flatten()
+        (sidecar || !is_init).then(|| largest(container, current, infeasible)).flatten()
     };
     let mut effective = Cow::Borrowed(spec);
     for container in spec.containers.iter().chain(spec.init_containers.iter().flatten()) {
@@ -36,10 +35,10 @@ pub fn effective_spec(pod: &Pod) -> Cow<'_, PodSpec> {
             *own = changed;
         }
     }
-    if let Some((wanted, held)) = spec.resources.as_ref().zip(status.resources.as_ref()).filter(|(a, b)| a != b) {
+    if let Some((wanted, current)) = spec.resources.as_ref().zip(status.resources.as_ref()).filter(|(a, b)| a != b) {
         let mut largest = wanted.clone();
-        raise(&mut largest.requests, &held.requests);
-        raise(&mut largest.limits, &held.limits);
+        raise(&mut largest.requests, &current.requests);
+        raise(&mut largest.limits, &current.limits);
         // Upstream's kubelet also reports resources that only the containers name.
         for (list, named) in [(&mut largest.requests, &wanted.requests), (&mut largest.limits, &wanted.limits)] {
             list.iter_mut().for_each(|list| list.retain(|name, _| named.iter().any(|named| named.contains_key(name))));
@@ -52,8 +51,10 @@ pub fn effective_spec(pod: &Pod) -> Cow<'_, PodSpec> {
 /// The container with its largest requests and limits. `None` if they are those of its spec.
 fn largest(container: &Container, status: &ContainerStatus, infeasible: bool) -> Option<Container> {
     let wanted = container.resources.clone().unwrap_or_default();
-    let held = status.resources.clone().unwrap_or_default();
-    if held.limits == wanted.limits && held.requests == wanted.requests && status.allocated_resources == wanted.requests
+    let current = status.resources.clone().unwrap_or_default();
+    if current.limits == wanted.limits
+        && current.requests == wanted.requests
+        && status.allocated_resources == wanted.requests
     {
         return None;
     }
@@ -61,9 +62,9 @@ fn largest(container: &Container, status: &ContainerStatus, infeasible: bool) ->
     if infeasible {
         (largest.requests, largest.limits) = (None, None);
     }
-    raise(&mut largest.requests, &held.requests);
+    raise(&mut largest.requests, &current.requests);
     raise(&mut largest.requests, &status.allocated_resources);
-    raise(&mut largest.limits, &held.limits);
+    raise(&mut largest.limits, &current.limits);
     Some(Container { resources: Some(largest), ..container.clone() })
 }
 

@@ -265,7 +265,7 @@ impl Plugin for DynamicResources {
                 if claim.metadata.name.is_some() {
                     let _unknown = bind::read(&self.0, attempt.client, claim).await;
                 }
-                self.0.land(claim);
+                self.0.end_reservation(claim);
             }
         })
     }
@@ -287,7 +287,7 @@ impl Plugin for DynamicResources {
                 bind::reserve(&self.0, attempt, claim, *chosen).await?;
             }
             if let Some(planned) = planned {
-                self.0.land(&planned);
+                self.0.end_reservation(&planned);
             }
             for (claim, _) in all {
                 bind::wait_until_ready(&self.0, claim).await?;

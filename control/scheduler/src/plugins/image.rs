@@ -28,9 +28,9 @@ impl Plugin for ImageLocality {
         }
 
         Some(Box::new(move |node| {
-            let held = images.iter().filter(|(image, _)| image.is_on(node.id));
-            let held_bytes = held.fold(0, |sum: i64, (_, bytes)| sum.saturating_add(*bytes));
-            SCORE_MAX * (held_bytes.clamp(BYTES_MIN, most) - BYTES_MIN) / (most - BYTES_MIN)
+            let present = images.iter().filter(|(image, _)| image.is_on(node.id));
+            let present_bytes = present.fold(0, |sum: i64, (_, bytes)| sum.saturating_add(*bytes));
+            SCORE_MAX * (present_bytes.clamp(BYTES_MIN, most) - BYTES_MIN) / (most - BYTES_MIN)
         }))
     }
 }

@@ -69,9 +69,9 @@ impl Plugin for InterPodAffinity {
         let refusing: Vec<_> = refusing.map(|term| count_having(snapshot, term)).collect();
         let wants_itself = wanted.count(own, snapshot) > 0;
         Ok(Some(Box::new(move |node| {
-            let pods = |counts: &Counts<'_>| counts.in_domain_of(node).map(|pods| pods + counts.supposed(node));
+            let pods = |counts: &Counts<'_>| counts.in_domain_of(node).map(|pods| pods + counts.simulated(node));
             // The first of several pods with affinity to each other.
-            let is_first = || wants_itself && near.iter().all(|counts| counts.total() + counts.supposed(node) == 0);
+            let is_first = || wants_itself && near.iter().all(|counts| counts.total() + counts.simulated(node) == 0);
             if !near.iter().all(|counts| pods(counts).is_some_and(|pods| pods > 0 || is_first())) {
                 return Err(Refusal::unresolvable("node(s) didn't match pod affinity rules"));
             }
@@ -79,7 +79,7 @@ impl Plugin for InterPodAffinity {
                 return Err(Refusal::unschedulable("node(s) didn't match pod anti-affinity rules"));
             }
             // A nominated pod may have terms that no pod in the snapshot has.
-            let added = node.supposed().filter(|(_, change)| *change > 0);
+            let added = node.simulated().filter(|(_, change)| *change > 0);
             let mut added_terms = added.flat_map(|(other, _)| other.class.terms(RequiredAnti));
             if refusing.iter().any(|counts| pods(counts) > Some(0))
                 || added_terms.any(|term| term.pods.selects(own, snapshot) && node.label(&term.topology_key).is_some())

@@ -145,7 +145,7 @@ impl Plugin for PodTopologySpread {
                         "node(s) didn't match pod topology spread constraints (missing required label)",
                     ));
                 };
-                let pods = before + counts.supposed(node);
+                let pods = before + counts.simulated(node);
                 let fewest = pods.min(if before == *fewest { *fewest_elsewhere } else { *fewest });
                 if pods + i32::from(*selects_pod) - fewest > constraint.max_skew {
                     return Err(Refusal::unschedulable("node(s) didn't match pod topology spread constraints"));

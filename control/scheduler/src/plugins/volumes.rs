@@ -126,8 +126,8 @@ pub(super) fn restrictions(args: &Args, handle: &Handle) -> Made {
                 return Err(Refusal::unschedulable("node(s) had no available disk"));
             }
             let uses = |claims: &[String]| claims.iter().map(|claim| i32::from(exclusive.contains(claim))).sum::<i32>();
-            let supposed: i32 = node.supposed().map(|(other, change)| change * uses(&other.claims)).sum();
-            if users + supposed > 0 { Err(Refusal::unschedulable(IN_USE)) } else { Ok(()) }
+            let simulated: i32 = node.simulated().map(|(other, change)| change * uses(&other.claims)).sum();
+            if users + simulated > 0 { Err(Refusal::unschedulable(IN_USE)) } else { Ok(()) }
         })))
     }))
 }

@@ -91,7 +91,7 @@ impl Turn {
         let victim = |node: &str, uid: &str| {
             self.shared.with(|state| state.snapshot.node(node)?.pods().iter().find(|pod| *pod.uid == *uid).cloned())
         };
-        let candidates = self.shared.extenders.judge_candidates(&self.pod, candidates, victim).await;
+        let candidates = self.shared.extenders.process_preemption(&self.pod, candidates, victim).await;
         let best =
             candidates.map_err(|reason| format!("preemption: {reason}"))?.into_iter().min_by_key(Candidate::cost);
         best.ok_or_else(|| "preemption: no candidate node for preemption".to_owned())

@@ -201,8 +201,8 @@ impl Counts<'_> {
 
     /// How many more pods count on a copy of a node than in the snapshot.
     #[inline]
-    pub(crate) fn supposed(&self, node: &NodeInfo) -> i32 {
-        let counted = node.supposed().filter(|_| self.nodes.contains(node) && self.domain(node).is_some());
+    pub(crate) fn simulated(&self, node: &NodeInfo) -> i32 {
+        let counted = node.simulated().filter(|_| self.nodes.contains(node) && self.domain(node).is_some());
         counted.map(|(pod, change)| change * self.query.count(&pod.class, self.snapshot)).sum()
     }
 

@@ -65,16 +65,16 @@ impl Rotation {
     /// them. Returns the record to write, if it changes. `pending` is the key of its own request.
     pub(super) async fn exchange(
         &self,
-        held: Option<&Record>,
+        current: Option<&Record>,
         pending: &mut Option<TransferKey>,
     ) -> Result<Option<Record>> {
         let own = self.pki.version();
-        let is_ahead = |own: &Version| held.is_none_or(|held| held.version.id < own.id);
+        let is_ahead = |own: &Version| current.is_none_or(|it| it.version.id < own.id);
         if let Some(own) = own.filter(is_ahead) {
             // The store was restored from before this rotation, which must still finish.
             return Ok((own.phase != Phase::Drop).then(|| Record::new(own, &self.server)));
         }
-        let Some(mut record) = held.filter(|held| held.version.phase == Phase::Trust).cloned() else { return Ok(None) };
+        let Some(mut record) = current.filter(|it| it.version.phase == Phase::Trust).cloned() else { return Ok(None) };
         let (id, secret) = (record.version.id, self.pki.authority(Ca::Cluster)?.key_der());
         if own.is_some_and(|own| own.id == id) {
             let mut is_changed = false;

@@ -70,8 +70,8 @@ impl Rotation {
 
     /// Begins the next phase, if the current one is complete.
     pub(crate) async fn step(&self, Step { from, force }: Step) -> Result<RotationStatus, Refusal> {
-        let (held, revision) = self.sync().await?;
-        let status = self.status_of(held.as_ref()).await?;
+        let (current, revision) = self.sync().await?;
+        let status = self.status_of(current.as_ref()).await?;
         let conflict = |why: &str| Err(Refusal(StatusCode::CONFLICT, why.to_owned()));
         if status.version != from {
             return conflict("another client has advanced the rotation");
@@ -79,7 +79,7 @@ impl Rotation {
         if !status.is_ready(force) {
             return conflict("the current phase is not complete");
         }
-        let (mut next, mut more) = (held.clone().filter(|held| !held.is_finished), Vec::new());
+        let (mut next, mut more) = (current.clone().filter(|it| !it.is_finished), Vec::new());
         match &mut next {
             Some(record) if record.version.phase == Phase::Trust => {
                 (record.version.phase, record.transfers) = (Phase::Issue, BTreeMap::new());
@@ -96,7 +96,7 @@ impl Rotation {
         }
         let next = next.unwrap_or_else(|| {
             let id = Timestamp::now().as_second().max(self.pki.version().map_or(0, |last| last.id + 1));
-            let late_nodes = held.map(|held| held.late_nodes).unwrap_or_default();
+            let late_nodes = current.map(|it| it.late_nodes).unwrap_or_default();
             Record { late_nodes, ..Record::new(Version { id, phase: Phase::Trust }, &self.server) }
         });
         if !record::replace(&*self.store, revision, &next, more).await? {

@@ -31,7 +31,7 @@ struct Host {
     seed: Cell<u32>,
     hash: Cell<Option<u32>>,
     maglev: RefCell<Vec<MaglevRow>>,
-    turn: Cell<u32>,
+    position: Cell<u32>,
     connections: RefCell<BTreeMap<Ip, u32>>,
     /// Rewrites the tables after that many row reads, like a concurrent writer.
     race: Cell<Option<(u32, fn(&Host))>>,
@@ -59,7 +59,7 @@ impl Tables for Host {
         self.rows.borrow().get(row as usize).copied()
     }
     fn find(&self, base: u32, count: u32, wanted: &Backend) -> Option<u32> {
-        (base..base + count).find(|&row| self.backend(row).is_some_and(|held| is_same(&held, wanted)))
+        (base..base + count).find(|&row| self.backend(row).is_some_and(|it| is_same(&it, wanted)))
     }
     fn is_node_address(&self, addr: &Ip) -> bool {
         *addr == NODE || *addr == NODE_V6 || (addr.is_loopback() && self.at_node.get())
@@ -76,8 +76,8 @@ impl Tables for Host {
     fn maglev(&self, row: u32) -> Option<MaglevRow> {
         self.maglev.borrow().get(row as usize).copied()
     }
-    fn next_turn(&self, _: u32) -> u32 {
-        self.turn.replace(self.turn.get() + 1)
+    fn next_round_robin(&self, _: u32) -> u32 {
+        self.position.replace(self.position.get() + 1)
     }
     fn connections(&self, backend: &BackendKey) -> u32 {
         self.connections.borrow().get(&backend.addr).copied().unwrap_or(0)
@@ -264,8 +264,8 @@ fn only_a_udp_flow_stays_with_a_terminating_backend() {
     };
     let flow = |row| Previous { known: true, addr: terminating, port: Be16::new(8080), row };
     assert_ne!(choose(PROTO_TCP, flow(50)), terminating, "a new connection from the same port");
-    let held = Affinity { used_ns: 0, addr: terminating, port: Be16::new(8080), pad: [0; 2], row: 50 };
-    host.keep_affinity(&AffinityKey { client, service: 7 }, &held);
+    let affinity = Affinity { used_ns: 0, addr: terminating, port: Be16::new(8080), pad: [0; 2], row: 50 };
+    host.keep_affinity(&AffinityKey { client, service: 7 }, &affinity);
     let next = choose(PROTO_UDP, Previous::default());
     assert_ne!(next, terminating, "a new flow of the same client");
     for row in [50, 99] {

@@ -65,14 +65,14 @@ impl Node {
     }
 
     /// Policies select B in both directions.
-    fn judge(&self, tuple: Tuple, opened: Option<bool>) -> Verdict {
+    fn evaluate_policy(&self, tuple: Tuple, opened: Option<bool>) -> Verdict {
         let end = |addr: Ip| End { flags: if addr == B.into() { EP_INGRESS | EP_EGRESS } else { 0 }, ..End::default() };
         let (src, dst) = (end(tuple.src), end(tuple.dst));
         evaluate(self, &tuple, opened, &mut Search { src, dst, is_from_stack: self.is_from_stack, ..Search::default() })
     }
 
     fn see(&self, syn: Tuple) -> Verdict {
-        self.judge(syn, Some(true))
+        self.evaluate_policy(syn, Some(true))
     }
 }
 
@@ -86,10 +86,10 @@ fn ask() -> Tuple {
 }
 
 #[test]
-fn a_connection_is_judged_by_its_opener() {
+fn a_connection_is_evaluated_by_its_opener() {
     let mut node = Node::with_rows(&[(100, ACTION_ACCEPT)]);
     let both = |node: &Node, opened: Option<bool>| {
-        [node.judge(ask(), opened), node.judge(ask().reversed(), opened.map(|it| !it))]
+        [node.evaluate_policy(ask(), opened), node.evaluate_policy(ask().reversed(), opened.map(|it| !it))]
     };
     assert_eq!(both(&node, Some(true)), [Verdict::Pass; 2]);
     assert_eq!([Some(false), None].map(|opened| both(&node, opened)), [[Verdict::Egress; 2]; 2]);
@@ -128,7 +128,11 @@ fn a_verdict_that_a_commit_interrupts_is_not_used() {
 fn the_node_reaches_its_pods_and_gets_answers() {
     let (probe, elsewhere) = (tcp((NODE, 9), (B, 80)), Node::default());
     assert_eq!(Node { is_from_stack: true, ..Node::default() }.see(probe), Verdict::Pass);
-    assert_eq!(elsewhere.judge(probe.reversed(), Some(false)), Verdict::Pass, "a reply is a pod's own packet");
+    assert_eq!(
+        elsewhere.evaluate_policy(probe.reversed(), Some(false)),
+        Verdict::Pass,
+        "a reply is a pod's own packet"
+    );
     assert_eq!(elsewhere.see(probe.reversed()), Verdict::Egress);
     assert_eq!(elsewhere.see(probe), Verdict::Ingress, "a spoofed node address is not trusted");
 }

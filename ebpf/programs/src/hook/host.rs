@@ -37,7 +37,7 @@ fn host_ingress(ctx: TcContext) -> i32 {
             drop_if(is_tagged && !skb.is_of_vlan(), Metric::DropMalformed)?;
             return answer_neighbour(skb, cx);
         }
-        classify::from_link(skb, cx)?;
+        classify::from_interface(skb, cx)?;
         if skb.is_of_vlan() || (skb.is_for_other_host() && is_secondary(skb.ifindex())) {
             return Ok(());
         }

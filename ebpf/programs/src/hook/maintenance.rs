@@ -43,12 +43,12 @@ fn ct_import(ctx: TcContext) -> i32 {
         }
         (cx.flow.tuple, cx.now, cx.generation) = (cx.new.original, now(), generation().wrapping_sub(1));
         // The earlier table is still in use, and may have given the tuple or the port away again.
-        let replaces = |cx: &Context| !cx.conn.is(CtKind::PLAIN) || cx.rival.is(CtKind::PLAIN);
-        if find_connection(&cx.flow.tuple, &mut cx.rival, cx.now) && replaces(cx) {
-            cx.rival.release();
+        let replaces = |cx: &Context| !cx.conn.is(CtKind::PLAIN) || cx.clash.is(CtKind::PLAIN);
+        if find_connection(&cx.flow.tuple, &mut cx.clash, cx.now) && replaces(cx) {
+            cx.clash.release();
         }
-        if track::has_rival(cx, true, false) && replaces(cx) {
-            cx.rival.release();
+        if track::has_clash(cx, true, false) && replaces(cx) {
+            cx.clash.release();
         }
         let from = remote_flags(&cx.flow.tuple.src);
         if find_endpoint(&cx.flow.tuple.src, &mut cx.src) || from & REMOTE_PODS != 0 {

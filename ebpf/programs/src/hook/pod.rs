@@ -11,7 +11,7 @@ use crate::context::Context;
 use crate::hook::capture::is_captured;
 use crate::hook::tc::{conclude, run};
 use crate::kernel::skb::{Skb, TC_NEXT};
-use crate::maps::{LINKS, SealedMap as _};
+use crate::maps::{INTERFACES, SealedMap as _};
 use crate::observe::event::note_decision;
 use crate::observe::failure::note_delivery;
 use crate::observe::history::note_passed;
@@ -102,7 +102,7 @@ fn pod_netkit(ctx: TcContext) -> i32 {
             && cx.remote & (REMOTE_PODS | REMOTE_TUNNEL) == REMOTE_PODS
             && !cx.is_to_pod()
             && !track::is_needed(cx);
-        if !(is_plain && route::find(skb, cx) && LINKS.contains(cx.route.fib.ifindex)) {
+        if !(is_plain && route::find(skb, cx) && INTERFACES.contains(cx.route.fib.ifindex)) {
             return Ok(());
         }
         note_passed(cx);

@@ -228,7 +228,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
         // SAFETY: the context's socket is valid, and the kernel frees its storage only after this
         // program has ended.
         match unsafe { SOCK_ORIGIN.get_ptr_mut(self.0).as_ref() } {
-            Some(held) => *held,
+            Some(origin) => *origin,
             None => SockOrigin::default(),
         }
     }
@@ -261,18 +261,18 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
     /// ones in the shared table.
     #[inline(never)]
     fn remember(&self, dst: &Destination, chosen: &ChosenBackend) {
-        let held = &self.stored();
-        let same_backend = held.backend == chosen.addr && held.backend_port == chosen.port;
-        let same = held.service == chosen.service && held.addr == dst.addr && held.port == dst.port;
-        if same && same_backend && held.row == chosen.row {
+        let origin = &self.stored();
+        let same_backend = origin.backend == chosen.addr && origin.backend_port == chosen.port;
+        let same = origin.service == chosen.service && origin.addr == dst.addr && origin.port == dst.port;
+        if same && same_backend && origin.row == chosen.row {
             return;
         }
         if !chosen.is_previous {
             self.note_translation(dst, chosen);
         }
         if !same || !same_backend {
-            set_aside(self.0.sock_addr, held, false);
-            set_aside(self.0.sock_addr, held, true);
+            set_aside(self.0.sock_addr, origin, false);
+            set_aside(self.0.sock_addr, origin, true);
         }
         self.store(dst, chosen);
     }
@@ -290,12 +290,12 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
 /// Stores one direction of an earlier translation. Replacing an entry in a full table would evict
 /// others, so only changes are written.
 #[global]
-fn set_aside(ctx: *mut bpf_sock_addr, held: &SockOrigin, is_frontend: bool) {
-    let (frontend, backend) = ((&held.addr, held.port), (&held.backend, held.backend_port));
+fn set_aside(ctx: *mut bpf_sock_addr, origin: &SockOrigin, is_frontend: bool) {
+    let (frontend, backend) = ((&origin.addr, origin.port), (&origin.backend, origin.backend_port));
     let (from, to) = if is_frontend { (frontend, backend) } else { (backend, frontend) };
     let key = udp_key(&SockAddrContext::new(ctx), *from.0, from.1, is_frontend);
-    let other = Origin { addr: *to.0, port: to.1, pad: 0, row: held.row };
-    if held.backend_port.get() != 0 && UDP_ORIGIN.read_or_default(key) != other {
+    let other = Origin { addr: *to.0, port: to.1, pad: 0, row: origin.row };
+    if origin.backend_port.get() != 0 && UDP_ORIGIN.read_or_default(key) != other {
         let _ = UDP_ORIGIN.write(key, other, 0);
     }
 }
@@ -305,15 +305,15 @@ fn set_aside(ctx: *mut bpf_sock_addr, held: &SockOrigin, is_frontend: bool) {
 fn note_direct(ctx: *mut bpf_sock_addr, dst: &Destination) {
     let socket = SockAddrContext::new(ctx);
     // SAFETY: as for `stored`.
-    let Some(held) = (unsafe { SOCK_ORIGIN.get_ptr_mut(&socket).as_mut() }) else { return };
+    let Some(origin) = (unsafe { SOCK_ORIGIN.get_ptr_mut(&socket).as_mut() }) else { return };
     // The kernel also calls the hook for `send` on an IPv6 socket that is connected by IPv4.
     // SAFETY: the context and its socket are valid for the whole program.
     if unsafe { (*(*ctx).__bindgen_anon_1.sk).state } == CONNECTED {
         return;
     }
-    if held.backend == dst.addr && held.backend_port == dst.port {
-        set_aside(ctx, held, true);
-        (held.port, held.backend_port) = (Be16::new(0), Be16::new(0));
+    if origin.backend == dst.addr && origin.backend_port == dst.port {
+        set_aside(ctx, origin, true);
+        (origin.port, origin.backend_port) = (Be16::new(0), Be16::new(0));
     }
     let _ = UDP_ORIGIN.remove(udp_key(&socket, dst.addr, dst.port, false));
 }
@@ -399,9 +399,9 @@ fn origin(dst: &Destination, chosen: &ChosenBackend) -> SockOrigin {
 fn find_last_backend(ctx: *mut bpf_sock_addr, dst: &Destination, last: &mut ChosenBackend) {
     let socket = SockAddrContext::new(ctx);
     // SAFETY: as for `stored`.
-    let Some(held) = (unsafe { SOCK_ORIGIN.get_ptr_mut(&socket).as_ref() }) else { return };
-    if held.addr == dst.addr && held.port == dst.port {
-        (last.addr, last.port, last.row) = (held.backend, held.backend_port, held.row);
+    let Some(origin) = (unsafe { SOCK_ORIGIN.get_ptr_mut(&socket).as_ref() }) else { return };
+    if origin.addr == dst.addr && origin.port == dst.port {
+        (last.addr, last.port, last.row) = (origin.backend, origin.backend_port, origin.row);
     } else {
         let earlier = UDP_ORIGIN.read_or_default(udp_key(&socket, dst.addr, dst.port, true));
         (last.addr, last.port, last.row) = (earlier.addr, earlier.port, earlier.row);

@@ -62,7 +62,7 @@ fn send(skb: Skb, cx: &mut Context) -> Step {
 fn wait_resend(ctx: TcContext) -> i32 {
     let skb = Skb::of(&ctx);
     if skb.mark() != 0 {
-        skb.set_waited_in_vain();
+        skb.set_wait_expired();
     }
     // The outer headers were checked when the frame first arrived.
     skb.set_mark(if config().is_some_and(|config| config.overlay == skb.ifindex()) { mark::RELEASE } else { 0 });

@@ -26,7 +26,7 @@ pub mod mark {
     pub const DECRYPTED: u32 = 0x736b_7077;
     /// `l3_strip` has sent the packet to its interface again.
     pub const STRIPPED: u32 = 0x736b_7033;
-    /// The clone is to become a held fragment, whose number is the last byte.
+    /// The clone is to become a queued fragment, whose number is the last byte.
     pub const RELEASE: u32 = 0x736b_6600;
 }
 
@@ -120,13 +120,13 @@ impl Skb {
 
     /// Records that the packet must not wait for its Service again.
     #[inline(always)]
-    pub fn set_waited_in_vain(self) {
+    pub fn set_wait_expired(self) {
         // SAFETY: the context is valid for the whole program.
         unsafe { (&raw mut (*self.0).tc_index).write_volatile(WAITED_IN_VAIN) };
     }
 
     #[inline(always)]
-    pub fn has_waited_in_vain(self) -> bool {
+    pub fn is_wait_expired(self) -> bool {
         self.tc_index() == WAITED_IN_VAIN
     }
 

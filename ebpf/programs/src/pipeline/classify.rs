@@ -35,7 +35,7 @@ pub fn from_pod(skb: Skb, cx: &mut Context) -> Step {
 /// A packet on an external interface must not have an address of the node's pod CIDRs or, in
 /// tunnel mode, of any. With encryption, nodes too reach pods only through the tunnel.
 #[inline(always)]
-pub fn from_link(skb: Skb, cx: &mut Context) -> Step {
+pub fn from_interface(skb: Skb, cx: &mut Context) -> Step {
     find_endpoint(&cx.ip.dst, &mut cx.dst);
     let is_spoofed = if cx.overlay == 0 || cx.is_on(CONFIG_MIXED_ROUTING) {
         is_of_local_pods(cx)

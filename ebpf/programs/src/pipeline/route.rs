@@ -10,12 +10,12 @@ use skep_logic::{Transport, set_hops};
 use crate::context::Context;
 use crate::kernel::fib::{ANY_LEN, redirect_unrouted};
 use crate::kernel::skb::Skb;
-use crate::maps::{LINKS, SealedMap as _};
+use crate::maps::{INTERFACES, SealedMap as _};
 use crate::observe::event::note_decision;
 use crate::pipeline::deliver;
 use crate::rare::split::is_splittable;
 use crate::step::{Step, Stop, drop_if};
-use crate::table::address::{find_egress, find_link, is_secondary, remote};
+use crate::table::address::{find_egress, find_interface, is_secondary, remote};
 
 /// The TTL that marks a packet as forwarded for direct server return. No other node forwards it
 /// again, even if their tables differ (ADR 277).
@@ -28,7 +28,7 @@ pub fn route_packet(skb: Skb, cx: &mut Context) -> Step {
     if cx.remote & REMOTE_TUNNEL != 0 && (cx.remote & REMOTE_PODS == 0 || leads_to(skb, cx, cx.overlay)) {
         tunnel(skb, cx)?;
     } else if find(skb, cx) {
-        let (is_uplink, leaves) = (LINKS.contains(cx.route.fib.ifindex), cx.is_from_pod() && cx.remote == 0);
+        let (is_uplink, leaves) = (INTERFACES.contains(cx.route.fib.ifindex), cx.is_from_pod() && cx.remote == 0);
         // The host's netfilter rules for a secondary interface must see the packets of pods.
         if (is_uplink && !(cx.is_from_pod() && is_secondary(cx.route.fib.ifindex))) || cx.is_on(CONFIG_FOREIGN) {
             note_decision(skb, cx, Metric::PodToLink);
@@ -94,8 +94,8 @@ pub fn find_source(skb: Skb, cx: &mut Context, out: u32) -> bool {
     }
     // The kernel lacks the flag, or the host stack has taken another route.
     let is_routed = out == 0 && route.ask(from, &cx.ip.src, &to.dst, ANY_LEN).find(skb, &to.dst, 0);
-    let is_found = find_link(if is_routed { route.fib.ifindex } else { out }, &mut cx.link);
-    cx.egress.addr = cx.link.addr(v4);
+    let is_found = find_interface(if is_routed { route.fib.ifindex } else { out }, &mut cx.interface);
+    cx.egress.addr = cx.interface.addr(v4);
     is_found && !cx.egress.addr.is_none()
 }
 
@@ -163,10 +163,10 @@ fn find_by_interface(skb: Skb, cx: &mut Context, len: u16) -> bool {
     if route.fib.ifindex != ifindex
         && !ip.v4
         && route.next_hop() != ip.dst
-        && find_link(ifindex, &mut cx.link)
-        && !cx.link.gateway_v6.is_none()
+        && find_interface(ifindex, &mut cx.interface)
+        && !cx.interface.gateway_v6.is_none()
     {
-        (route.fib.ifindex, route.fib.__bindgen_anon_4.ipv6_dst) = (ifindex, cx.link.gateway_v6.words());
+        (route.fib.ifindex, route.fib.__bindgen_anon_4.ipv6_dst) = (ifindex, cx.interface.gateway_v6.words());
     }
     true
 }

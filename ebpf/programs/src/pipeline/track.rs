@@ -161,21 +161,21 @@ fn add_with(cx: &mut Context, reserve: impl FnOnce(&mut Context) -> Added) -> St
     drop_if(added == Added::Taken && !find_connection(&cx.flow.tuple, &mut cx.conn, cx.now), Metric::DropNatPorts)
 }
 
-/// Whether a connection has the replies to `cx.conn`'s translated tuple. It is then in `cx.rival`.
+/// Whether a connection has the replies to `cx.conn`'s translated tuple. It is then in `cx.clash`.
 /// A closed or tentative one can be evicted instead.
 #[global]
-pub fn has_rival(cx: &mut Context, evicts_closed: bool, evicts_tentative: bool) -> bool {
+pub fn has_clash(cx: &mut Context, evicts_closed: bool, evicts_tentative: bool) -> bool {
     cx.key = cx.conn.entry.to.reversed();
-    if find_connection(&cx.key, &mut cx.rival, cx.now) {
-        let is_evicted = evicts_tentative && is_tentative(cx.rival.status.state);
+    if find_connection(&cx.key, &mut cx.clash, cx.now) {
+        let is_evicted = evicts_tentative && is_tentative(cx.clash.status.state);
         if is_evicted {
             count(Metric::CtEvicted);
         }
-        if is_evicted || (evicts_closed && is_closed(cx.rival.status.state)) {
-            cx.rival.release();
+        if is_evicted || (evicts_closed && is_closed(cx.clash.status.state)) {
+            cx.clash.release();
         }
     }
-    !cx.rival.is(CtKind::NONE)
+    !cx.clash.is(CtKind::NONE)
 }
 
 /// Chooses and reserves a source port (ADR 222).
@@ -188,7 +188,7 @@ fn allocate_port(skb: Skb, cx: &mut Context) -> Added {
         return Added::Taken;
     }
     if cx.flow.is_generic() {
-        return if has_rival(cx, false, false) { Added::Taken } else { reserve(&cx.new.original, &cx.conn) };
+        return if has_clash(cx, false, false) { Added::Taken } else { reserve(&cx.new.original, &cx.conn) };
     }
     let may_keep = cx.conn.entry.flags & CT_SNAT == 0 && cx.conn.is(CtKind::SERVICE);
     for attempt in 0..=PORT_TRIES {
@@ -199,7 +199,7 @@ fn allocate_port(skb: Skb, cx: &mut Context) -> Added {
         }
         // A SYN flood must not hold all ports towards a backend.
         let insists = attempt == PORT_TRIES && cx.is_inbound() && cx.flow.is_syn();
-        if !has_rival(cx, (attempt == 0 && may_keep) || attempt > TRIES_FREE, insists)
+        if !has_clash(cx, (attempt == 0 && may_keep) || attempt > TRIES_FREE, insists)
             && !is_masqueraded(cx)
             && !has_other_owner(skb, cx)
         {
@@ -238,8 +238,8 @@ fn choose_port(cx: &mut Context, attempt: u32) {
 fn is_masqueraded(cx: &mut Context) -> bool {
     cx.hook == TcProgram::PodEgress
         && cx.remote == 0
-        && find_connection(&cx.conn.entry.to, &mut cx.rival, cx.now)
-        && cx.rival.entry.flags & CT_CHAINED == 0
+        && find_connection(&cx.conn.entry.to, &mut cx.clash, cx.now)
+        && cx.clash.entry.flags & CT_CHAINED == 0
 }
 
 /// Whether the port belongs to a frontend, a socket or an untracked flow. `cx.key` has the tuple

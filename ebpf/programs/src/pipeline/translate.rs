@@ -88,14 +88,14 @@ pub fn avoid_collision(skb: Skb, cx: &mut Context) -> Step {
 #[global]
 fn remap(skb: Skb, cx: &mut Context) -> Step {
     cx.conn.entry.to.set(&cx.flow.tuple);
-    if !(track::has_rival(cx, true, false) && cx.rival.is_translated() && cx.rival.is_reply()) {
+    if !(track::has_clash(cx, true, false) && cx.clash.is_translated() && cx.clash.is_reply()) {
         return Ok(());
     }
     // The packet may have been remapped at a macvlan interface above.
-    if cx.rival.is(CtKind::REMAPPED) && is_secondary(skb.ifindex()) {
+    if cx.clash.is(CtKind::REMAPPED) && is_secondary(skb.ifindex()) {
         return Ok(());
     }
-    cx.saved = cx.rival;
+    cx.saved = cx.clash;
     track::prepare(skb, cx, CtKind::REMAPPED.0, false);
     match track::add(skb, cx) {
         // Pods must not lock the host out by holding all ports, such as the privileged ones.

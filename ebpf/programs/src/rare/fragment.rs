@@ -1,8 +1,8 @@
 //! Fragments. Only the first one of a datagram has the ports, so they are stored for the others.
 //!
-//! Fragments that arrive before the first are held in a map. A program cannot create a packet, so
+//! Fragments that arrive before the first are queued in a map. A program cannot create a packet, so
 //! the first fragment sends a marked clone of itself to the interface's ingress. The clone sends
-//! another one if more fragments are held, is overwritten with a held fragment, and goes on as
+//! another one if more fragments are queued, is overwritten with a queued fragment, and goes on as
 //! that.
 
 use aya_ebpf::bindings::{BPF_F_INGRESS, BPF_NOEXIST};
@@ -19,38 +19,38 @@ use crate::maps::{FRAGMENTS, SealedMap as _};
 use crate::step::{Step, Stop, drop_if};
 
 /// Fragments that a node holds. A further one evicts the oldest.
-const HELD_MAX: usize = 256;
-/// Fragments that are held of one datagram. At IPv6's minimum MTU, the largest one has 54.
-const HELD_PER_DATAGRAM_MAX: u32 = 64;
-/// Bytes of the largest fragment that is held: that of a jumbo frame.
-pub const HELD_LEN_MAX: usize = 9_216;
-/// How long a fragment is held, as by the kernel's `ipfrag_time`.
-const HELD_NS: u64 = 30_000_000_000;
+const QUEUED_MAX: usize = 256;
+/// Fragments that are queued of one datagram. At IPv6's minimum MTU, the largest one has 54.
+const QUEUED_PER_DATAGRAM_MAX: u32 = 64;
+/// Bytes of the largest fragment that is queued: that of a jumbo frame.
+pub const FRAGMENT_LEN_MAX: usize = 9_216;
+/// How long a fragment is queued, as by the kernel's `ipfrag_time`.
+const QUEUE_TIMEOUT_NS: u64 = 30_000_000_000;
 
 /// The fragment's number in [`mark::RELEASE`].
 const NUMBER: u32 = 0xff;
 
 #[repr(C)]
-pub struct HeldKey {
+pub struct FragmentQueueKey {
     datagram: FragmentKey,
     /// Position in the order of arrival.
     number: u32,
 }
 
 #[repr(C)]
-pub struct HeldFragment {
+pub struct QueuedFragment {
     arrived_ns: u64,
     len: u32,
     /// The packet, from its IP header on.
-    pub bytes: [u8; HELD_LEN_MAX],
+    pub bytes: [u8; FRAGMENT_LEN_MAX],
 }
 
 /// Not pinned: fragments wait only briefly, so a new program starts without them.
 #[btf_map]
-static HELD_FRAGMENTS: LruHashMap<HeldKey, HeldFragment, HELD_MAX> = LruHashMap::new();
+static FRAGMENT_QUEUE: LruHashMap<FragmentQueueKey, QueuedFragment, QUEUED_MAX> = LruHashMap::new();
 /// Scratch space for a fragment, which does not fit on the stack.
 #[btf_map]
-pub static FRAGMENT_COPY: PerCpuArray<HeldFragment, 1> = PerCpuArray::new();
+pub static FRAGMENT_COPY: PerCpuArray<QueuedFragment, 1> = PerCpuArray::new();
 
 /// Whether the packet is a clone that releases a fragment.
 #[inline(always)]
@@ -79,44 +79,44 @@ pub fn share_ports(skb: Skb, cx: &mut Context) {
 /// Stores the packet under the first free number.
 #[global]
 pub fn hold_fragment(skb: Skb, cx: &mut Context) -> Step {
-    let mut key = HeldKey { datagram: datagram(&cx.ip), number: 0 };
+    let mut key = FragmentQueueKey { datagram: datagram(&cx.ip), number: 0 };
     // The counter must stay in a register: Linux 6.12 loses track of a `u32` within the key.
-    let free = (0..HELD_PER_DATAGRAM_MAX).find(|number| {
+    let free = (0..QUEUED_PER_DATAGRAM_MAX).find(|number| {
         key.number = *number;
-        HELD_FRAGMENTS.get_ptr(&key).is_none()
+        FRAGMENT_QUEUE.get_ptr(&key).is_none()
     });
     // SAFETY: the row belongs to this CPU, and no other program runs on it meanwhile.
     let copy = unsafe { &mut *free.and(FRAGMENT_COPY.get_ptr_mut(0)).ok_or(Metric::DropFragment)? };
     (copy.arrived_ns, copy.len) = (coarse_ns(), skb.len().wrapping_sub(ETH_LEN as u32));
-    let is_held = bounded::<HELD_LEN_MAX>(copy.len).is_ok_and(|len| skb.read(ETH_LEN, &mut copy.bytes[..len]))
-        && HELD_FRAGMENTS.insert(&key, &*copy, BPF_NOEXIST.into()).is_ok();
-    drop_if(!is_held, Metric::DropFragment)?;
+    let is_queued = bounded::<FRAGMENT_LEN_MAX>(copy.len).is_ok_and(|len| skb.read(ETH_LEN, &mut copy.bytes[..len]))
+        && FRAGMENT_QUEUE.insert(&key, &*copy, BPF_NOEXIST.into()).is_ok();
+    drop_if(!is_queued, Metric::DropFragment)?;
     cx.count(skb, Metric::FragmentHeld);
     Err(Stop::CONSUMED)
 }
 
-/// Overwrites a clone with its held fragment. The packet must then be parsed again.
+/// Overwrites a clone with its queued fragment. The packet must then be parsed again.
 #[global]
 pub fn release_fragment(skb: Skb, ip: &IpHeader) -> Step {
-    let key = HeldKey { datagram: datagram(ip), number: skb.mark() & NUMBER };
+    let key = FragmentQueueKey { datagram: datagram(ip), number: skb.mark() & NUMBER };
     request_release(skb, ip, key.number + 1);
     skb.set_mark(0);
     // SAFETY: the element may be evicted and reused while it is read. Its removal fails then, and
     // the packet is dropped.
-    let held = unsafe { HELD_FRAGMENTS.get(&key) }.ok_or(Stop::CONSUMED)?;
-    let is_expired = coarse_ns().saturating_sub(held.arrived_ns) > HELD_NS;
+    let queued = unsafe { FRAGMENT_QUEUE.get(&key) }.ok_or(Stop::CONSUMED)?;
+    let is_expired = coarse_ns().saturating_sub(queued.arrived_ns) > QUEUE_TIMEOUT_NS;
     let write = || -> Result<(), Malformed> {
-        skb.resize(ETH_LEN as u32 + held.len)?;
-        skb.store(ETH_LEN, &held.bytes[..bounded::<HELD_LEN_MAX>(held.len)?], true)
+        skb.resize(ETH_LEN as u32 + queued.len)?;
+        skb.store(ETH_LEN, &queued.bytes[..bounded::<FRAGMENT_LEN_MAX>(queued.len)?], true)
     };
     let is_written = write().is_ok();
-    drop_if(HELD_FRAGMENTS.remove(&key).is_err() || is_expired || !is_written, Metric::DropFragment)
+    drop_if(FRAGMENT_QUEUE.remove(&key).is_err() || is_expired || !is_written, Metric::DropFragment)
 }
 
-/// Sends a clone that releases a fragment, if that is held.
+/// Sends a clone that releases a fragment, if that is queued.
 #[global]
 fn request_release(skb: Skb, ip: &IpHeader, number: u32) {
-    if HELD_FRAGMENTS.get_ptr(HeldKey { datagram: datagram(ip), number }).is_some() {
+    if FRAGMENT_QUEUE.get_ptr(FragmentQueueKey { datagram: datagram(ip), number }).is_some() {
         let own = skb.mark();
         skb.set_mark(mark::RELEASE | number);
         // Without memory for a clone, the datagram is lost.

@@ -12,7 +12,7 @@ use skep_logic::{ETH_LEN, IpHeader, Malformed, Packet as _, Part};
 
 use crate::kernel::skb::{Skb, bounded};
 use crate::kernel::tunnel::tunnel_peer;
-use crate::rare::fragment::{FRAGMENT_COPY, HELD_LEN_MAX};
+use crate::rare::fragment::{FRAGMENT_COPY, FRAGMENT_LEN_MAX};
 use crate::step::Step;
 
 /// Payload bytes of a fragment. With any IPv4 header, that fits the smallest tunnel. The verifier
@@ -35,7 +35,7 @@ const FRAGMENT_OFFSET: u16 = 0x1fff;
 /// Whether [`split_packet`] can fragment the packet. It cannot segment a GSO packet.
 #[inline(always)]
 pub fn is_splittable(skb: Skb) -> bool {
-    skb.gso_size() == 0 && skb.len() <= (ETH_LEN + HELD_LEN_MAX) as u32
+    skb.gso_size() == 0 && skb.len() <= (ETH_LEN + FRAGMENT_LEN_MAX) as u32
 }
 
 /// Whether a packet on the tunnel device has to be fragmented, unless its sender forbids that.
@@ -63,7 +63,7 @@ pub fn split_packet(skb: Skb, ip: &IpHeader) -> Step {
     if ip.part == Part::Whole {
         finish_checksum(skb, l4 as usize, len as usize, ip.proto)?;
     }
-    for piece in 0..HELD_LEN_MAX as u32 / PIECE_LEN {
+    for piece in 0..FRAGMENT_LEN_MAX as u32 / PIECE_LEN {
         let at = piece * PIECE_LEN;
         let is_last = len - at <= PIECE_LEN;
         let fragment = (fragment + (at / 8) as u16) | if is_last { 0 } else { MORE_FRAGMENTS };
@@ -84,7 +84,7 @@ fn copy_payload(skb: Skb, l4: u32, len: u32) -> Step {
     let copy = unsafe { &mut *FRAGMENT_COPY.get_ptr_mut(0).ok_or(Malformed)? };
     let padded = len.next_multiple_of(CHUNK_LEN as u32);
     skb.resize(l4 + padded)?;
-    if skb.read(l4 as usize, &mut copy.bytes[..bounded::<HELD_LEN_MAX>(padded)?]) {
+    if skb.read(l4 as usize, &mut copy.bytes[..bounded::<FRAGMENT_LEN_MAX>(padded)?]) {
         Ok(())
     } else {
         Err(Malformed.into())

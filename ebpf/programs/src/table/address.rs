@@ -1,10 +1,10 @@
 //! Lookups by address and by interface.
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
-use skep_abi::{CONFIG_EGRESS, Egress, Endpoint, Ip, Link, NODE_OWN, REMOTE_PODS, Remote};
+use skep_abi::{CONFIG_EGRESS, Egress, Endpoint, Interface, Ip, NODE_OWN, REMOTE_PODS, Remote};
 use skep_global::global;
 
-use crate::maps::{EGRESS, ENDPOINTS, IPCACHE, LINKS, NODE_ADDRS, SealedMap as _, config, is_on};
+use crate::maps::{EGRESS, ENDPOINTS, INTERFACES, IPCACHE, NODE_ADDRS, SealedMap as _, config, is_on};
 
 /// Finds the local pod that has an address. Without one, `pod` has no interface and no flags.
 #[global]
@@ -59,20 +59,20 @@ pub fn is_pods(addr: &Ip) -> bool {
 
 /// Finds the node's addresses on an external interface.
 #[global]
-pub fn find_link(ifindex: u32, link: &mut Link) -> bool {
-    LINKS.read(ifindex, link)
+pub fn find_interface(ifindex: u32, interface: &mut Interface) -> bool {
+    INTERFACES.read(ifindex, interface)
 }
 
 /// [`Link::is_secondary`] of an interface.
 #[inline(always)]
 pub fn is_secondary(ifindex: u32) -> bool {
-    config().is_some_and(|config| config.secondary_links >> (ifindex % u64::BITS) & 1 != 0)
+    config().is_some_and(|config| config.secondary_interfaces >> (ifindex % u64::BITS) & 1 != 0)
         && has_secondary_row(ifindex)
 }
 
 #[global]
 fn has_secondary_row(ifindex: u32) -> bool {
-    LINKS.read_or_default(ifindex).is_secondary != 0
+    INTERFACES.read_or_default(ifindex).is_secondary != 0
 }
 
 /// Finds the gateway of a pod, or an egress address that this node has.

@@ -6,7 +6,7 @@ use skep_global::global;
 use skep_logic::{attempt_slot, note_answer, note_attempt};
 
 use crate::kernel::{atomic_add, coarse_ns, random};
-use crate::maps::{ATTEMPTS, CONNECTIONS, LAST_USED, POLICY_STATE, SUSPECTS, TURNS};
+use crate::maps::{ATTEMPTS, CONNECTIONS, LAST_USED, POLICY_STATE, ROUND_ROBIN, SUSPECTS};
 
 /// The node's secret, so that no tenant can hide a backend behind one of its own in the same row.
 #[inline(always)]
@@ -67,12 +67,12 @@ pub fn count_connection(backend: &BackendKey, change: i32) {
 /// A service's position for round robin. Two CPUs may get the same one. The first is random, so
 /// that nodes differ, and so that a full map makes the choice random.
 #[inline(always)]
-pub fn next_turn(service: u32) -> u32 {
-    let Some(turn) = TURNS.get_ptr_mut(&service) else {
+pub fn next_round_robin(service: u32) -> u32 {
+    let Some(position) = ROUND_ROBIN.get_ptr_mut(&service) else {
         let first = random() >> 1;
-        let _ = TURNS.insert(&service, first + 1, BPF_NOEXIST.into());
+        let _ = ROUND_ROBIN.insert(&service, first + 1, BPF_NOEXIST.into());
         return first;
     };
     // SAFETY: the pointer is valid for the element, and one aligned word is written.
-    unsafe { turn.replace((*turn).wrapping_add(1)) }
+    unsafe { position.replace((*position).wrapping_add(1)) }
 }

@@ -34,9 +34,7 @@ pub fn trace_datagram(tuple: &Tuple) {
 #[inline(always)]
 pub fn is_traced(tuple: &Tuple, now: u32) -> bool {
     let (hash, timeout) = (hash(tuple), config().map_or(0, |config| config.ct_timeouts[CtState::STREAM.0 as usize]));
-    UDP_TRACES
-        .get(hash >> (32 - ROW_BITS))
-        .is_some_and(|[held, seen]| *held == hash && now.wrapping_sub(*seen) <= timeout)
+    UDP_TRACES.get(hash >> (32 - ROW_BITS)).is_some_and(|[it, seen]| *it == hash && now.wrapping_sub(*seen) <= timeout)
 }
 
 #[inline(always)]

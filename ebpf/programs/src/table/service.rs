@@ -13,7 +13,7 @@ use skep_logic::{Previous, Selected, Selection, Tables, find, find_previous, is_
 use crate::kernel::{now_ns, random};
 use crate::maps::{AFFINITY, BACKENDS, CONNECTIONS, MAGLEV, PORT_RANGES, SVC, SealedMap as _, config};
 use crate::table::address::{is_node, is_of_stack, remote_flags};
-use crate::table::backend::next_turn;
+use crate::table::backend::next_round_robin;
 
 /// The tables as a client sees them.
 #[derive(Clone, Copy)]
@@ -117,8 +117,8 @@ impl Tables for Services {
     }
 
     #[inline(always)]
-    fn next_turn(&self, service: u32) -> u32 {
-        next_turn(service)
+    fn next_round_robin(&self, service: u32) -> u32 {
+        next_round_robin(service)
     }
 
     #[inline(always)]

@@ -29,7 +29,7 @@ impl<'a> Hosts<'a> {
     }
 
     /// Whether another namespace owns a host, or its wildcard.
-    pub(super) fn judge(&self, host: &str, namespace: Option<&str>) -> Doubt {
+    pub(super) fn check(&self, host: &str, namespace: Option<&str>) -> Doubt {
         let wildcard = format!("*.{}", host.split_once('.').unwrap_or_default().1);
         let lists = [wildcard.as_str(), host].into_iter().filter_map(|name| self.0.get(name));
         let (users, own) = (lists.min_by_key(|&users| &users[0].metadata.creation_timestamp)?, namespace?);

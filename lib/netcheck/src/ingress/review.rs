@@ -52,7 +52,7 @@ pub(super) fn check(ingress: &Ingress, owners: &Hosts<'_>, services: &Services<'
     rows.extend(unusable.map(|why| row("spec.defaultBackend".to_owned(), Verdict::Refused, why)));
     let mut budget = skep_httproute::compile_budget();
     for (number, rule) in rules.iter().enumerate() {
-        let taken = owners.judge(&hosts[number], namespace);
+        let taken = owners.check(&hosts[number], namespace);
         rows.extend(taken.map(|(verdict, why)| row(format!("spec.rules[{number}].host"), verdict, why)));
         for (index, path) in rule.http.iter().flat_map(|http| &http.paths).enumerate() {
             let text = path.path.as_deref().unwrap_or_default();

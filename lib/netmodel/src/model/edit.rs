@@ -49,7 +49,7 @@ impl Model {
     /// The summary of a Service that has just been computed, if its specs can be edited.
     pub(super) fn summarize(&self, service: &ObjectName) -> Option<Summary> {
         let own = self.slices.get(service).map(Vec::as_slice).unwrap_or_default();
-        let backup = self.surroundings(service).backup;
+        let backup = self.tier_context(service).backup;
         let slices = own.iter().chain(backup).map(|(_, slice)| slice);
         let len: usize = slices.clone().map(|slice| slice.addresses().len()).sum();
         // The quota does not count endpoints that no port uses.
@@ -89,7 +89,7 @@ impl Model {
     /// The edits by the index of their spec, and the change in the number of active local backends.
     fn plan_edits(&self, service: &ObjectName, summary: &mut Summary) -> Option<(BTreeMap<usize, Edit>, isize)> {
         let (decoded, specs, around) =
-            (self.services.get(service)?, self.specs.get(service)?, self.surroundings(service));
+            (self.services.get(service)?, self.specs.get(service)?, self.tier_context(service));
         let changed = [&mut summary.own, &mut summary.backup].map(std::mem::take);
         let own = versions(&changed[0], self.slices.get(service).map(Vec::as_slice).unwrap_or_default());
         let backup = versions(&changed[1], around.backup);

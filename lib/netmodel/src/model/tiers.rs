@@ -27,7 +27,7 @@ pub(super) struct Tiering {
 
 /// The inputs of one Service's tiers, besides its own slices.
 #[derive(Clone, Copy)]
-pub(super) struct Surroundings<'a> {
+pub(super) struct TierContext<'a> {
     census: &'a Census,
     node: &'a str,
     pub(super) backup: &'a [(String, Slice)],
@@ -64,10 +64,10 @@ impl Model {
         all
     }
 
-    pub(super) fn surroundings(&self, service: &ObjectName) -> Surroundings<'_> {
+    pub(super) fn tier_context(&self, service: &ObjectName) -> TierContext<'_> {
         let backup = self.tiering.backups.of(service).and_then(|backup| self.slices.get(backup));
         let backup = backup.map(Vec::as_slice).unwrap_or_default();
-        Surroundings { census: &self.tiering.census, node: &self.node.name, backup }
+        TierContext { census: &self.tiering.census, node: &self.node.name, backup }
     }
 
     pub(super) fn backup_problem(&self, service: &ObjectName) -> Option<Problem> {
@@ -84,7 +84,7 @@ impl Model {
     }
 }
 
-impl Surroundings<'_> {
+impl TierContext<'_> {
     /// The local backends that the health check for load balancers counts.
     pub(super) fn local_backends(self, port: &Port, own: &[(String, Slice)]) -> Vec<IpAddr> {
         let uses_own = self.backup.is_empty() || backends_of(port, own).iter().any(is_ready);

@@ -287,7 +287,7 @@ impl PolicyModel {
     }
 
     fn set_policy(&mut self, name: &ObjectName, policy: Option<Policy>) {
-        if self.policies.get(name).map(|held| &held.policy) == policy.as_ref() {
+        if self.policies.get(name).map(|policy| &policy.policy) == policy.as_ref() {
             return;
         }
         // New groups are added before old ones are removed, so that groups in both keep their ids.
@@ -295,7 +295,9 @@ impl PolicyModel {
             self.reference_group(&key, name);
         }
         match (self.policies.get(name), policy) {
-            (Some(held), Some(policy)) if held.policy.differs_only_in_rules(&policy) && held.closed_in.is_empty() => {
+            (Some(entry), Some(policy))
+                if entry.policy.differs_only_in_rules(&policy) && entry.closed_in.is_empty() =>
+            {
                 self.replace_rules(name, policy);
             }
             (_, policy) => {
@@ -395,8 +397,8 @@ impl PolicyModel {
 
     fn unlink_policy(&mut self, name: &ObjectName, for_good: bool) {
         let Some(entry) = self.policies.remove(name) else { return };
-        for (&subject, held) in &mut self.subjects {
-            if held.policies.remove(name) {
+        for (&subject, entry) in &mut self.subjects {
+            if entry.policies.remove(name) {
                 self.dirty.insert(subject, Dirty::All);
             }
         }

@@ -128,9 +128,9 @@ impl Rule {
 impl Row {
     /// Adds a rule that matches too.
     pub(crate) fn add(&mut self, rule: Rule) {
-        let held = if rule.tier == Tier::Admin { &mut self.admin } else { &mut self.other };
-        if held.is_none_or(|held| rule.precedence() > held.precedence()) {
-            *held = Some(rule);
+        let current = if rule.tier == Tier::Admin { &mut self.admin } else { &mut self.other };
+        if current.is_none_or(|it| rule.precedence() > it.precedence()) {
+            *current = Some(rule);
         }
     }
 

@@ -9,7 +9,7 @@ use skep_codec::from_value;
 
 use super::*;
 use crate::backups::BACKUP_USERS_MAX;
-use crate::{Adjustments, Census, Model, NodeIdentity, ObjectName, Outcome, ServiceSpec, ZONE, turns};
+use crate::{Adjustments, Census, Model, NodeIdentity, ObjectName, Outcome, ServiceSpec, ZONE, weighted_round_robin};
 
 fn service(name: &str, annotations: Value, more: Value) -> Service {
     let mut spec = json!({"clusterIP": "10.96.0.10", "ports": [{"port": 80}]});
@@ -98,7 +98,7 @@ proptest! {
             let model = near(&prefer, own, &zones, &nodes);
             let (spec, hosts) = (model.specs().next().unwrap(), active(&model, &[]));
             let slots = (spec.slots().next().unwrap() as usize).max(hosts.len());
-            for slot in turns(&Vec::from_iter(spec.active().map(|it| it.weight))).take(slots) {
+            for slot in weighted_round_robin(&Vec::from_iter(spec.active().map(|it| it.weight))).take(slots) {
                 let (host, share) = (hosts[usize::from(slot)], 1.0 / (slots * zones.len()) as f64);
                 loads[host] += share * nodes.len() as f64;
                 crossing += if zones[nodes[host]] == *zone { 0.0 } else { share };

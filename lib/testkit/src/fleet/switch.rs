@@ -7,11 +7,11 @@ use super::record::{Family, Record, netns_name, rack_netns_name, subnet_addresse
 use crate::Netns;
 
 /// The name of a node's interface on this network.
-pub(super) const LINK: &str = "eth0";
+pub(super) const INTERFACE: &str = "eth0";
 const BRIDGE: &str = "br0";
 const OUTSIDE_PORT: &str = "out0";
 /// The interface of a rack's router that leads to its host.
-const RACK_LINK: &str = "rack0";
+const RACK_INTERFACE: &str = "rack0";
 /// The host number of each subnet's default gateway. On the bridge, that is the host outside the
 /// cluster.
 const GATEWAY: u8 = 254;
@@ -42,13 +42,13 @@ impl Switch {
         self.netns.ip(&["link", "set", BRIDGE, "up"])?;
         let (family, hosts) = (record.options.family, record.hosts());
         self.plug(&self.outside, OUTSIDE_PORT)?;
-        configure(&self.outside, LINK, (0, GATEWAY), family)?;
+        configure(&self.outside, INTERFACE, (0, GATEWAY), family)?;
         for (name, number) in hosts.iter().zip(1..) {
             Netns::make(&netns_name(name))?;
             let host = Netns::existing(&netns_name(name));
             if !record.options.racks {
                 self.plug(&host, &port(number))?;
-                configure(&host, LINK, (0, number), family)?;
+                configure(&host, INTERFACE, (0, number), family)?;
                 route(&host, None, (0, GATEWAY), family)?;
                 continue;
             }
@@ -56,19 +56,30 @@ impl Switch {
             let router = Netns::existing(&rack_netns_name(name));
             router.enter(|| FORWARDING.iter().try_for_each(|path| std::fs::write(path, "1")))??;
             self.plug(&router, &port(number))?;
-            configure(&router, LINK, (0, number), family)?;
+            configure(&router, INTERFACE, (0, number), family)?;
             let mut others = (1..).take(hosts.len()).filter(|other| *other != number);
             others.try_for_each(|other| route(&router, Some(other), (0, other), family))?;
-            host.ip(&["link", "add", LINK, "type", "veth", "peer", "name", RACK_LINK, "netns", router.name()])?;
-            configure(&router, RACK_LINK, (number, GATEWAY), family)?;
-            configure(&host, LINK, (number, 1), family)?;
+            host.ip(&[
+                "link",
+                "add",
+                INTERFACE,
+                "type",
+                "veth",
+                "peer",
+                "name",
+                RACK_INTERFACE,
+                "netns",
+                router.name(),
+            ])?;
+            configure(&router, RACK_INTERFACE, (number, GATEWAY), family)?;
+            configure(&host, INTERFACE, (number, 1), family)?;
             route(&host, None, (number, GATEWAY), family)?;
         }
         self.nft(TABLE)
     }
 
     fn plug(&self, host: &Netns, port: &str) -> Result<()> {
-        host.ip(&["link", "add", LINK, "type", "veth", "peer", "name", port, "netns", self.netns.name()])?;
+        host.ip(&["link", "add", INTERFACE, "type", "veth", "peer", "name", port, "netns", self.netns.name()])?;
         self.netns.ip(&["link", "set", port, "master", BRIDGE, "up"])
     }
 
@@ -106,15 +117,15 @@ fn port(number: u8) -> String {
 }
 
 /// Gives an interface its addresses, and sets it up.
-fn configure(netns: &Netns, link: &str, (subnet, host): (u8, u8), family: Family) -> Result<()> {
+fn configure(netns: &Netns, interface: &str, (subnet, host): (u8, u8), family: Family) -> Result<()> {
     let (v4, v6) = subnet_addresses(subnet, host);
     if family.has_v4() {
-        netns.ip(&["addr", "add", &format!("{v4}/24"), "dev", link])?;
+        netns.ip(&["addr", "add", &format!("{v4}/24"), "dev", interface])?;
     }
     if family.has_v6() {
-        netns.ip(&["addr", "add", &format!("{v6}/64"), "dev", link, "nodad"])?;
+        netns.ip(&["addr", "add", &format!("{v6}/64"), "dev", interface, "nodad"])?;
     }
-    netns.ip(&["link", "set", link, "up"])
+    netns.ip(&["link", "set", interface, "up"])
 }
 
 /// Adds the routes to a subnet, or the default routes.

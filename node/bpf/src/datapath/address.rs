@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use skep_abi::{Ip, NODE_OWN, NODE_POD, NODE_SECONDARY};
 
 use crate::loader::{attach, uplink};
-use crate::{Datapath, Error, LinkSpec};
+use crate::{Datapath, Error, InterfaceSpec};
 
 /// Addresses of secondary interfaces in `NODE_ADDRS`. Masquerading to further ones is only slower.
 const SECONDARY_MAX: usize = 512;
@@ -17,29 +17,31 @@ impl Datapath {
     /// # Errors
     /// The first error, for example if an interface was just removed. The other interfaces are
     /// still configured, and the call can be retried.
-    pub fn sync_links(&self, links: &[LinkSpec]) -> Result<(), Error> {
+    pub fn sync_interfaces(&self, interfaces: &[InterfaceSpec]) -> Result<(), Error> {
         let mut state = self.state();
         let inspector = self.inspect();
-        let table = &inspector.maps.links;
-        let is_served = |ifindex: u32| links.iter().any(|link| link.ifindex == ifindex);
+        let table = &inspector.maps.interfaces;
+        let is_served = |ifindex: u32| interfaces.iter().any(|interface| interface.ifindex == ifindex);
         attach::retain_uplinks(&self.pins, is_served)?;
         for (ifindex, _) in table.dump()? {
             if !is_served(ifindex) {
                 table.delete(&ifindex)?;
             }
         }
-        let secondary = || links.iter().filter(|link| link.is_secondary);
-        state.config.secondary_links = secondary().fold(0, |bits, link| bits | 1 << (link.ifindex % u64::BITS));
+        let secondary = || interfaces.iter().filter(|interface| interface.is_secondary);
+        state.config.secondary_interfaces =
+            secondary().fold(0, |bits, interface| bits | 1 << (interface.ifindex % u64::BITS));
         inspector.maps.config.put(&0, &state.config)?;
         let mut outcome = Ok(());
-        state.links.clear();
-        for link in links {
+        state.interfaces.clear();
+        for interface in interfaces {
             // The programs need the interface's row from the first packet on.
-            let written = table.put(&link.ifindex, &uplink::row(&state.config, link));
-            state.links.extend(written.is_ok().then(|| link.clone()));
-            outcome = outcome.and(uplink::tolerate(link, written));
+            let written = table.put(&interface.ifindex, &uplink::row(&state.config, interface));
+            state.interfaces.extend(written.is_ok().then(|| interface.clone()));
+            outcome = outcome.and(uplink::tolerate(interface, written));
         }
-        let addresses: Vec<_> = secondary().flat_map(|link| &link.addresses).copied().take(SECONDARY_MAX).collect();
+        let addresses: Vec<_> =
+            secondary().flat_map(|interface| &interface.addresses).copied().take(SECONDARY_MAX).collect();
         outcome = outcome.and(self.replace_addresses(NODE_SECONDARY, &addresses));
         // During a migration, interfaces keep the programs of the earlier version.
         if state.migration.is_none() {
@@ -62,9 +64,9 @@ impl Datapath {
         let inspector = self.inspect();
         let table = &inspector.maps.node_addresses;
         let mut missing: HashSet<Ip> = addresses.iter().map(|&address| address.into()).collect();
-        for (address, held) in table.dump()? {
-            let is_wanted = (held == kind || held == NODE_OWN) && missing.remove(&address);
-            if held == kind && !is_wanted {
+        for (address, entry) in table.dump()? {
+            let is_wanted = (entry == kind || entry == NODE_OWN) && missing.remove(&address);
+            if entry == kind && !is_wanted {
                 table.delete(&address)?;
             }
         }

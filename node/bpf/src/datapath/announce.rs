@@ -43,24 +43,24 @@ impl Datapath {
         valid: Duration,
         memberships: &mut Memberships,
     ) -> Result<(), Error> {
-        let served: Vec<usize> = self.state().links.iter().map(|link| link.ifindex as usize).collect();
+        let served: Vec<usize> = self.state().interfaces.iter().map(|interface| interface.ifindex as usize).collect();
         let all = nix::ifaddrs::getifaddrs().map_err(io::Error::from).context(|| "list interfaces".to_owned())?;
-        let links = all.filter_map(|link| link.address?.as_link_addr().copied());
-        let links: Vec<LinkAddr> = links.filter(|link| served.contains(&link.ifindex())).collect();
+        let interfaces = all.filter_map(|interface| interface.address?.as_link_addr().copied());
+        let interfaces: Vec<LinkAddr> = interfaces.filter(|interface| served.contains(&interface.ifindex())).collect();
         let until_ns = Duration::from_secs(now_s().into()).saturating_add(valid).as_nanos() as u64;
         let mut wanted = BTreeMap::new();
-        for link in &links {
-            let (ifindex, mac) = (link.ifindex() as u32, link.addr().unwrap_or_default());
+        for interface in &interfaces {
+            let (ifindex, mac) = (interface.ifindex() as u32, interface.addr().unwrap_or_default());
             let key = |address: &IpAddr| AnnouncedKey { addr: (*address).into(), ifindex };
             wanted.extend(addresses.iter().map(|address| (key(address), Announced { until_ns, mac, pad: [0; 2] })));
         }
         let inspector = self.inspect();
         let table = &inspector.maps.announced;
-        let held = table.dump()?.into_iter().map(|(key, _)| key);
-        table.delete_all(&held.filter(|key| !wanted.contains_key(key)).collect::<Vec<_>>())?;
+        let current = table.dump()?.into_iter().map(|(key, _)| key);
+        table.delete_all(&current.filter(|key| !wanted.contains_key(key)).collect::<Vec<_>>())?;
         table.put_all(&wanted.iter().map(|(key, value)| (*key, *value)).collect::<Vec<_>>())?;
         // An interface that is down must not block announcements on the others.
-        let sent = links.iter().map(|link| send_gratuitous(link, fresh)).fold(Ok(()), Result::and);
+        let sent = interfaces.iter().map(|interface| send_gratuitous(interface, fresh)).fold(Ok(()), Result::and);
         memberships.sync(wanted.keys()).and(sent).context(|| "announce addresses".to_owned())
     }
 
@@ -69,8 +69,8 @@ impl Datapath {
     /// # Errors
     /// The map cannot be read.
     pub fn is_of_a_node(&self, address: IpAddr) -> Result<bool, Error> {
-        let held = self.inspect().maps.ipcache.get(&PrefixKey { bits: 128, addr: address.into() })?;
-        Ok(held.is_some_and(|remote| !remote.node.is_none()))
+        let current = self.inspect().maps.ipcache.get(&PrefixKey { bits: 128, addr: address.into() })?;
+        Ok(current.is_some_and(|remote| !remote.node.is_none()))
     }
 
     /// Sets or removes the gateways of pods. With `is_all`, all other entries are removed. An
@@ -83,8 +83,8 @@ impl Datapath {
         let inspector = self.inspect();
         let table = &inspector.maps.egress;
         if is_all {
-            let held = table.dump()?.into_iter().map(|(key, _)| key);
-            table.delete_all(&held.filter(|key| !changes.contains_key(&(*key).into())).collect::<Vec<_>>())?;
+            let current = table.dump()?.into_iter().map(|(key, _)| key);
+            table.delete_all(&current.filter(|key| !changes.contains_key(&(*key).into())).collect::<Vec<_>>())?;
         }
         for (&pod, gateway) in changes {
             match *gateway {
@@ -109,7 +109,7 @@ impl Memberships {
         let group = |addr: Ip| Ipv6Addr::from(0xff02 << 112 | 0x1_ff00_0000 | u128::from_be_bytes(addr.0) & 0xff_ffff);
         let wanted: BTreeSet<_> =
             keys.filter(|key| !key.addr.is_v4()).map(|key| (key.ifindex, group(key.addr))).collect();
-        self.0.retain(|held, _| wanted.contains(held));
+        self.0.retain(|it, _| wanted.contains(it));
         for (ifindex, group) in wanted {
             if let std::collections::btree_map::Entry::Vacant(place) = self.0.entry((ifindex, group)) {
                 // The socket is not bound, so it takes no port.
@@ -123,15 +123,15 @@ impl Memberships {
     }
 }
 
-fn send_gratuitous(link: &LinkAddr, addresses: &BTreeSet<IpAddr>) -> io::Result<()> {
+fn send_gratuitous(interface: &LinkAddr, addresses: &BTreeSet<IpAddr>) -> io::Result<()> {
     if addresses.is_empty() {
         return Ok(());
     }
     let raw = socket::socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
     let mut reply = Reply { bytes: [0; REPLY_MAX], len: 0 };
     for &address in addresses {
-        Solicitation::of_nobody(address.into()).answer(&link.addr().unwrap_or_default(), &mut reply);
-        socket::sendto(raw.as_raw_fd(), &reply.bytes[..reply.len as usize], link, MsgFlags::MSG_DONTWAIT)?;
+        Solicitation::gratuitous(address.into()).answer(&interface.addr().unwrap_or_default(), &mut reply);
+        socket::sendto(raw.as_raw_fd(), &reply.bytes[..reply.len as usize], interface, MsgFlags::MSG_DONTWAIT)?;
     }
     Ok(())
 }

@@ -75,18 +75,18 @@ impl Datapath {
             return Ok(());
         }
         let open = count()?;
-        for (backend, held) in table.dump()? {
+        for (backend, entry) in table.dump()? {
             let end = SocketAddr::new(backend.addr.into(), backend.port.get());
             let actual =
                 open.get(&backend.service).and_then(|open| open.get(&end)).map_or(0, |open| open.counted.cast_signed());
-            let (error, before) = (held.saturating_sub(actual), former.get(&backend).copied());
+            let (error, before) = (entry.saturating_sub(actual), former.get(&backend).copied());
             let lasting = before.map_or(0, |before| error.clamp(before.min(0), before.max(0)));
-            if (held, actual, before) == (0, 0, Some(0)) {
+            if (entry, actual, before) == (0, 0, Some(0)) {
                 table.delete(&backend)?;
                 continue;
             }
             if lasting != 0 {
-                table.put(&backend, &table.get(&backend)?.unwrap_or(held).saturating_sub(lasting))?;
+                table.put(&backend, &table.get(&backend)?.unwrap_or(entry).saturating_sub(lasting))?;
             }
             drift.0.insert(backend, error - lasting);
         }

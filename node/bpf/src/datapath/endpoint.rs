@@ -37,9 +37,9 @@ pub struct EndpointSpec {
 /// The name is written first, so that every id in the table has one.
 pub(crate) fn upsert(maps: &Maps, spec: &EndpointSpec, flags: u32) -> Result<u32, Error> {
     let keys: Vec<Ip> = spec.addresses.iter().map(|&address| address.into()).collect();
-    let held = held(maps, &keys)?;
-    let id = match held.first() {
-        Some((_, held)) => held.id,
+    let existing = read_entries(maps, &keys)?;
+    let id = match existing.first() {
+        Some((_, existing)) => existing.id,
         None => free_id(maps)?,
     };
     maps.names.put(&NameKey { kind: NAME_ENDPOINT, id }, &Name::new(&spec.pod))?;
@@ -63,15 +63,15 @@ pub(crate) fn upsert(maps: &Maps, spec: &EndpointSpec, flags: u32) -> Result<u32
 /// Removes an endpoint; `false` if none of its addresses was known.
 pub(crate) fn remove(maps: &Maps, addresses: &[IpAddr]) -> Result<bool, Error> {
     let keys: Vec<Ip> = addresses.iter().map(|&address| address.into()).collect();
-    let held = held(maps, &keys)?;
-    for (key, endpoint) in &held {
+    let existing = read_entries(maps, &keys)?;
+    for (key, endpoint) in &existing {
         forget_netns(maps, endpoint.id, None)?;
         maps.endpoints.delete(key)?;
     }
-    for (_, endpoint) in &held {
+    for (_, endpoint) in &existing {
         maps.names.delete(&NameKey { kind: NAME_ENDPOINT, id: endpoint.id })?;
     }
-    Ok(!held.is_empty())
+    Ok(!existing.is_empty())
 }
 
 /// Ids of the endpoints with [`ServiceTranslation::Packet`].
@@ -90,12 +90,12 @@ fn forget_netns(maps: &Maps, id: u32, kept: Option<u64>) -> Result<(), Error> {
     Ok(())
 }
 
-fn held(maps: &Maps, keys: &[Ip]) -> Result<Vec<(Ip, Endpoint)>, Error> {
-    let mut held = Vec::new();
+fn read_entries(maps: &Maps, keys: &[Ip]) -> Result<Vec<(Ip, Endpoint)>, Error> {
+    let mut existing = Vec::new();
     for key in keys {
-        held.extend(maps.endpoints.get(key)?.map(|endpoint| (*key, endpoint)));
+        existing.extend(maps.endpoints.get(key)?.map(|endpoint| (*key, endpoint)));
     }
-    Ok(held)
+    Ok(existing)
 }
 
 /// The lowest free id.

@@ -45,8 +45,8 @@ impl Datapath {
         };
         // Endpoints that come later get their flags from here, and some may have come meanwhile.
         let all = PolicyPlan::of_state(state, &PolicyDump::default());
-        self.with_growth(|held, inspector| {
-            held.enforced = all.endpoints.iter().copied().collect();
+        self.with_growth(|locked, inspector| {
+            locked.enforced = all.endpoints.iter().copied().collect();
             set_flags(&inspector.maps, &all, !ENFORCED)
         })?;
         self.complete(TableSet::Policy)?;
@@ -56,15 +56,15 @@ impl Datapath {
     /// Applies a plan. `false` if a map had to grow, and nothing is committed. Services do not wait
     /// for the rows, whose maps nothing else writes or replaces.
     fn write_policy(&self, plan: &PolicyPlan, state: &PolicyState) -> Result<bool, Error> {
-        let is_unsettled = self.with_growth(|held, inspector| {
+        let is_unsettled = self.with_growth(|locked, inspector| {
             check_fit(&inspector.maps, state)?;
-            before_commit(held, &inspector.maps, plan)
+            before_commit(locked, &inspector.maps, plan)
         })?;
         match if plan.versioned_changes() > 0 { self.inspect().maps.commit(plan) } else { Ok(()) } {
             Err(Error::Full(full)) => return self.grow(&mut self.state(), full).map(|()| false),
             committed => committed?,
         }
-        self.with_growth(|held, inspector| after_commit(held, &inspector.maps, plan, is_unsettled))?;
+        self.with_growth(|locked, inspector| after_commit(locked, &inspector.maps, plan, is_unsettled))?;
         self.inspect().maps.clean_up(plan)?;
         self.with_growth(|_, inspector| remove_names(&inspector.maps, plan)).map(|()| true)
     }
@@ -108,10 +108,10 @@ fn after_commit(state: &mut State, maps: &Maps, plan: &PolicyPlan, is_unsettled:
         state.enforced.remove(address);
     }
     if plan.changes() > 0 || is_unsettled {
-        let held = maps.policy_state.get(&0)?.unwrap_or_default();
+        let epoch = maps.policy_state.get(&0)?.unwrap_or_default();
         // The seed never changes, because counters are found by it.
-        let seed = if held.seed == 0 { RandomState::new().hash_one(()) as u32 | 1 } else { held.seed };
-        maps.policy_state.put(&0, &PolicyEpoch { generation: held.generation.wrapping_add(1), seed })?;
+        let seed = if epoch.seed == 0 { RandomState::new().hash_one(()) as u32 | 1 } else { epoch.seed };
+        maps.policy_state.put(&0, &PolicyEpoch { generation: epoch.generation.wrapping_add(1), seed })?;
     }
     state.is_policy_settled = true;
     Ok(())
@@ -144,8 +144,10 @@ fn set_node_flags(state: &mut State, maps: &Maps, flags: u32) -> Result<(), Erro
 fn set_flags(maps: &Maps, plan: &PolicyPlan, kept: u32) -> Result<(), Error> {
     for &(address, flags) in &plan.endpoints {
         let slot = Ip::from(address);
-        if let Some(held) = maps.endpoints.get(&slot)?.filter(|held| held.flags != flags | held.flags & kept) {
-            maps.endpoints.put(&slot, &Endpoint { flags: flags | held.flags & kept, ..held })?;
+        if let Some(current) =
+            maps.endpoints.get(&slot)?.filter(|endpoint| endpoint.flags != flags | endpoint.flags & kept)
+        {
+            maps.endpoints.put(&slot, &Endpoint { flags: flags | current.flags & kept, ..current })?;
         }
     }
     Ok(())

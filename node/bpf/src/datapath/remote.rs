@@ -45,14 +45,15 @@ fn dump(maps: &Maps) -> Result<RemoteDump, Error> {
 
 /// The prefixes that differ from the desired ones.
 pub(crate) fn verify(maps: &Maps, specs: &[RemoteSpec]) -> Result<Vec<Difference>, Error> {
-    let held = dump(maps)?;
-    let plan = plan_remotes(specs, &held)?;
-    let holds = |key: &PrefixKey| held.remotes.iter().find(|(other, _)| other == key).map(|(_, remote)| remote.show());
+    let current = dump(maps)?;
+    let plan = plan_remotes(specs, &current)?;
+    let holds =
+        |key: &PrefixKey| current.remotes.iter().find(|(other, _)| other == key).map(|(_, remote)| remote.show());
     let one = |key: &PrefixKey, desired: String| Difference {
         table: IPCACHE.name,
         key: key.show(),
         desired,
-        held: holds(key).unwrap_or_default(),
+        actual: holds(key).unwrap_or_default(),
     };
     let wanted = plan.remotes.iter().map(|(key, remote)| one(key, remote.show()));
     Ok(wanted.chain(plan.removed.iter().map(|key| one(key, String::new()))).collect())

@@ -139,13 +139,13 @@ impl Datapath {
         }
         let kernel = self.inspect();
         let table = kernel.inherited()?;
-        let held = table.dump()?;
-        if held.is_empty() {
+        let current = table.dump()?;
+        if current.is_empty() {
             return self.set_flag(CONFIG_INHERITS, false);
         }
         let live = if self.phase() == Phase::Serving { kernel.netfilter_tuples()? } else { HashSet::new() };
         let is_gone = |(key, src): &(Tuple, Ip)| !live.contains(&Tuple { src: *src, ..*key });
-        let gone: Vec<_> = held.into_iter().filter(is_gone).map(|(key, _)| key).collect();
+        let gone: Vec<_> = current.into_iter().filter(is_gone).map(|(key, _)| key).collect();
         table.delete_all(&gone)?;
         if gone.iter().any(|key| key.proto == PROTO_UDP) { kernel.reconnect_to_services(pods) } else { Ok(()) }
     }
@@ -170,8 +170,8 @@ impl Datapath {
             }
         }
         let table = &self.inspect().maps.pod_netns;
-        let held: HashSet<u64> = table.dump()?.into_iter().map(|(cookie, _)| cookie).collect();
-        table.delete_all(&held.into_iter().filter(|cookie| !veths.contains_key(cookie)).collect::<Vec<_>>())?;
+        let current: HashSet<u64> = table.dump()?.into_iter().map(|(cookie, _)| cookie).collect();
+        table.delete_all(&current.into_iter().filter(|cookie| !veths.contains_key(cookie)).collect::<Vec<_>>())?;
         attach::retain_foreign_pods(&self.pins, |ifindex| veths.values().any(|veth| *veth == ifindex))?;
         for (cookie, ifindex) in veths {
             attach::ensure_foreign_pod(&self.pins, &self.state().programs, ifindex)?;
@@ -280,7 +280,7 @@ fn cookies(pods: &[PathBuf]) -> Result<HashMap<Ip, u64>, Error> {
 fn addresses() -> Result<Vec<Address>, Error> {
     let cookie = probe::netns_cookie()?;
     let decode = |it: nix::ifaddrs::InterfaceAddress| {
-        let (address, ifindex) = (it.address?, attach::link_index(&it.interface_name).ok()?);
+        let (address, ifindex) = (it.address?, attach::interface_index(&it.interface_name).ok()?);
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
         let ip = v4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))?;
         Some(Address { ip, cookie, ifindex, peer: netlink::veth_peer(ifindex) })

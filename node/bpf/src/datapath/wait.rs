@@ -21,7 +21,7 @@ use crate::inspect::events::open_ring;
 use crate::kernel::clock::{now_ns, ticks};
 use crate::kernel::netlink::Netlink;
 use crate::kernel::sys;
-use crate::loader::attach::{ensure_wait_link, link_index};
+use crate::loader::attach::{ensure_wait_link, interface_index};
 use crate::{Datapath, Error};
 
 /// A veth pair. The route to the wait address leads into the first, and the second has the program.
@@ -126,8 +126,8 @@ impl Datapath {
     pub fn ensure_wait_device(&self) -> Result<(), Error> {
         let [near, far] = WAIT_DEVICES;
         ensure_pair().context(|| format!("set up interface {near}"))?;
-        let (state, ifindex) = (self.state(), link_index(near)?);
-        ensure_wait_link(&self.pins, &state.programs, link_index(far)?)?;
+        let (state, ifindex) = (self.state(), interface_index(near)?);
+        ensure_wait_link(&self.pins, &state.programs, interface_index(far)?)?;
         let mut own = [state.config.node_v4, state.config.node_v6].into_iter().filter(|own| !own.is_none());
         drop(state);
         own.try_for_each(|own| ensure_route(own, ifindex)).context(|| format!("add a route to interface {near}"))
@@ -138,13 +138,13 @@ impl Datapath {
     /// # Errors
     /// As for [`Datapath::ensure_wait_device`].
     pub fn repair_wait_device(&self) -> Result<(), Error> {
-        wait_link().map_or(Ok(()), |_| self.ensure_wait_device())
+        wait_interface().map_or(Ok(()), |_| self.ensure_wait_device())
     }
 }
 
 /// The interface for `host_wait`, in the calling thread's network namespace.
-pub(crate) fn wait_link() -> Option<u32> {
-    link_index(WAIT_DEVICES[1]).ok()
+pub(crate) fn wait_interface() -> Option<u32> {
+    interface_index(WAIT_DEVICES[1]).ok()
 }
 
 /// Removes what [`Datapath::ensure_wait_device`] has created, if anything.
@@ -152,7 +152,7 @@ pub(crate) fn wait_link() -> Option<u32> {
 /// # Errors
 /// A netlink request fails.
 pub fn remove_wait_device() -> Result<(), Error> {
-    let Ok(ifindex) = link_index(WAIT_DEVICES[0]) else { return Ok(()) };
+    let Ok(ifindex) = interface_index(WAIT_DEVICES[0]) else { return Ok(()) };
     let removed = Netlink::route().and_then(|mut it| it.call(DelLink(LinkUnspec::new_with_index(ifindex).build()), 0));
     removed.map(drop).context(|| format!("remove interface {}", WAIT_DEVICES[0]))
 }
@@ -163,8 +163,8 @@ fn ensure_pair() -> io::Result<()> {
     for name in WAIT_DEVICES {
         // Without ARP, frames are addressed to the sender's own MAC address. The route to the
         // backend has the MTU that counts.
-        let link = LinkUnspec::new_with_name(name).address(TUNNEL_MAC.to_vec()).mtu(u16::MAX.into()).arp(false);
-        netlink.call(SetLink(link.up().build()), 0)?;
+        let interface = LinkUnspec::new_with_name(name).address(TUNNEL_MAC.to_vec()).mtu(u16::MAX.into()).arp(false);
+        netlink.call(SetLink(interface.up().build()), 0)?;
     }
     Ok(())
 }

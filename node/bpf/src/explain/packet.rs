@@ -15,7 +15,7 @@ use crate::Error;
 use crate::explain::trial::Ran;
 use crate::inspect::hook::place;
 use crate::kernel::stack::{NoRoute, route};
-use crate::loader::attach::link_name;
+use crate::loader::attach::interface_name;
 
 /// Verdicts of tc.
 const DROP: i32 = 2;
@@ -44,15 +44,15 @@ impl Explainer<'_> {
     pub(super) fn run_from(
         &self,
         program: &'static str,
-        link: u32,
+        ifindex: u32,
         packet: &mut Vec<u8>,
         steps: &mut Vec<Step>,
     ) -> Result<Outcome, Error> {
-        let mut after = After::Program(program, link);
+        let mut after = After::Program(program, ifindex);
         for _ in 0..PROGRAMS_MAX {
             after = match after {
-                After::Program(program, link) => self.run(program, link, packet, steps)?,
-                After::Stack(link) => self.route_by_stack(link, &ends(packet), steps)?,
+                After::Program(program, ifindex) => self.run(program, ifindex, packet, steps)?,
+                After::Stack(ifindex) => self.route_by_stack(ifindex, &ends(packet), steps)?,
                 After::End(outcome) => return Ok(outcome),
             };
         }
@@ -63,19 +63,19 @@ impl Explainer<'_> {
     fn run(
         &self,
         program: &'static str,
-        link: u32,
+        ifindex: u32,
         packet: &mut Vec<u8>,
         steps: &mut Vec<Step>,
     ) -> Result<After, Error> {
         let before = ends(packet);
-        if !self.is_attached(program, link, steps)? {
-            return self.pass(program, link, &before, steps);
+        if !self.is_attached(program, ifindex, steps)? {
+            return self.pass(program, ifindex, &before, steps);
         }
-        let ran = self.trial.run(program, packet, link)?;
+        let ran = self.trial.run(program, packet, ifindex)?;
         let is_answered = ran.counted.contains(&Metric::Rejected) || ran.counted.contains(&Metric::Echo);
         // The program turned the packet into its reply.
         let seen = if is_answered { before } else { ends(packet) };
-        let at = format!("{program} at {}", link_name(link));
+        let at = format!("{program} at {}", interface_name(ifindex));
         if seen != before {
             self.note_translation(&at, &before, &seen, steps)?;
         }
@@ -90,24 +90,24 @@ impl Explainer<'_> {
         // Packets of a pod to itself by a Service are not subject to policy.
         let is_itself = own.zip(peer).is_some_and(|(own, peer)| own.ifindex == peer.ifindex);
         if program != "host_egress" && !is_itself {
-            self.judge(&seen, program == "pod_ingress", steps)?;
+            self.evaluate_policy(&seen, program == "pod_ingress", steps)?;
         }
         match peer.filter(|peer| ran.verdict == REDIRECT && peer.pod_mac == seen.mac) {
             Some(peer) => Ok(After::End(self.deliver(&at, &peer, &seen, steps))),
-            None if ran.verdict == REDIRECT => self.redirect(&at, link, &seen, &ran, steps),
-            None => self.pass(program, link, &seen, steps),
+            None if ran.verdict == REDIRECT => self.redirect(&at, ifindex, &seen, &ran, steps),
+            None => self.pass(program, ifindex, &seen, steps),
         }
     }
 
     /// The program has put the packet into a pod.
     fn deliver(&self, at: &str, peer: &Endpoint, seen: &Ends, steps: &mut Vec<Step>) -> Outcome {
         let entries = self.owner_entry(seen.destination.ip()).into_iter().collect();
-        steps.push(step(at, &format!("delivers it to the pod behind {}", link_name(peer.ifindex)), entries));
+        steps.push(step(at, &format!("delivers it to the pod behind {}", interface_name(peer.ifindex)), entries));
         self.arrive_at_pod(seen.source, seen.destination, seen.proto, seen.destination.ip(), steps)
     }
 
     /// The program has sent the packet out of an interface.
-    fn redirect(&self, at: &str, link: u32, seen: &Ends, ran: &Ran, steps: &mut Vec<Step>) -> Result<After, Error> {
+    fn redirect(&self, at: &str, ifindex: u32, seen: &Ends, ran: &Ran, steps: &mut Vec<Step>) -> Result<After, Error> {
         if let Some((why, via)) = self.via(seen, ran)?
             && let Some((entry, node)) = self.remote(via)?
         {
@@ -121,13 +121,17 @@ impl Explainer<'_> {
             return Ok(After::End(self.leave(at, "through the tunnel", seen, steps)?));
         }
         let is_own = self.kernel.maps.node_addresses.get(&seen.source.ip().into())? == Some(NODE_OWN);
-        let from = (!is_own).then_some((seen.source, link));
-        let out = route(seen.destination, seen.proto, from)?.map_or(link, |route| route.link);
-        if self.config.flags & CONFIG_FOREIGN != 0 && self.kernel.maps.links.get(&out)?.is_none() {
-            steps.push(step(at, &format!("sends it via {}, which is not the node's own", link_name(out)), Vec::new()));
+        let from = (!is_own).then_some((seen.source, ifindex));
+        let out = route(seen.destination, seen.proto, from)?.map_or(ifindex, |route| route.ifindex);
+        if self.config.flags & CONFIG_FOREIGN != 0 && self.kernel.maps.interfaces.get(&out)?.is_none() {
+            steps.push(step(
+                at,
+                &format!("sends it via {}, which is not the node's own", interface_name(out)),
+                Vec::new(),
+            ));
             return Ok(After::End(forwarded(seen.source, seen.destination, "pod network")));
         }
-        steps.push(step(at, &format!("sends it via {}", link_name(out)), Vec::new()));
+        steps.push(step(at, &format!("sends it via {}", interface_name(out)), Vec::new()));
         Ok(After::Program("host_egress", out))
     }
 
@@ -145,21 +149,21 @@ impl Explainer<'_> {
     }
 
     /// The next stage after a program passes the packet.
-    fn pass(&self, program: &str, link: u32, seen: &Ends, steps: &mut Vec<Step>) -> Result<After, Error> {
+    fn pass(&self, program: &str, ifindex: u32, seen: &Ends, steps: &mut Vec<Step>) -> Result<After, Error> {
         match program {
             "pod_ingress" => {
                 let Ends { source, destination, proto, .. } = *seen;
                 Ok(After::End(self.arrive_at_pod(source, destination, proto, destination.ip(), steps)))
             }
-            "host_egress" => Ok(After::End(self.leave(&link_name(link), "via this interface", seen, steps)?)),
-            _ => Ok(After::Stack(link)),
+            "host_egress" => Ok(After::End(self.leave(&interface_name(ifindex), "via this interface", seen, steps)?)),
+            _ => Ok(After::Stack(ifindex)),
         }
     }
 
     /// The host stack gets a packet from an interface, and decides by its routes.
-    fn route_by_stack(&self, link: u32, seen: &Ends, steps: &mut Vec<Step>) -> Result<After, Error> {
+    fn route_by_stack(&self, ifindex: u32, seen: &Ends, steps: &mut Vec<Step>) -> Result<After, Error> {
         let Ends { source, destination, proto, .. } = *seen;
-        let route = match route(destination, proto, Some((source, link)))? {
+        let route = match route(destination, proto, Some((source, ifindex)))? {
             Ok(route) => route,
             Err(why) => {
                 let decision = format!("the host stack has no route from {} to {}", source.ip(), destination.ip());
@@ -173,10 +177,14 @@ impl Explainer<'_> {
         if route.is_local {
             return Ok(After::End(self.arrive_at_node(source, destination, proto, steps)));
         }
-        steps.push(step("route", &format!("the host stack sends it via {}", link_name(route.link)), Vec::new()));
-        Ok(match self.endpoint(destination.ip())?.filter(|endpoint| endpoint.ifindex == route.link) {
+        steps.push(step(
+            "route",
+            &format!("the host stack sends it via {}", interface_name(route.ifindex)),
+            Vec::new(),
+        ));
+        Ok(match self.endpoint(destination.ip())?.filter(|endpoint| endpoint.ifindex == route.ifindex) {
             Some(endpoint) => After::Program("pod_ingress", endpoint.ifindex),
-            None => After::Program("host_egress", route.link),
+            None => After::Program("host_egress", route.ifindex),
         })
     }
 
@@ -222,15 +230,15 @@ impl Explainer<'_> {
         let mut entries = Vec::new();
         match reason {
             Metric::DropEgressPolicy | Metric::DropIngressPolicy => {
-                self.judge(seen, program == "pod_ingress", steps)?;
+                self.evaluate_policy(seen, program == "pod_ingress", steps)?;
                 outcome.policies = self.denying(seen, reason)?;
             }
             Metric::DropNodeEgressPolicy | Metric::DropNodeIngressPolicy => {
                 outcome.policies = self.denying(seen, reason)?;
             }
             _ => {
-                let held = self.service_entry(seen.destination, seen.proto, program == "pod_egress");
-                entries.extend(held.map(|(_, entry)| entry));
+                let frontend = self.service_entry(seen.destination, seen.proto, program == "pod_egress");
+                entries.extend(frontend.map(|(_, entry)| entry));
             }
         }
         steps.push(step(at, &format!("{verb} it: {}", reason.name()), entries));
@@ -250,8 +258,8 @@ impl Explainer<'_> {
             steps.push(step(at, &decision, translation.into_iter().collect()));
             return Ok(());
         }
-        let held = self.service_entry(before.destination, before.proto, at.starts_with("pod_egress"));
-        let name = held.as_ref().map_or_else(|| "?".to_owned(), |(frontend, _)| self.service_name(frontend));
+        let current = self.service_entry(before.destination, before.proto, at.starts_with("pod_egress"));
+        let name = current.as_ref().map_or_else(|| "?".to_owned(), |(frontend, _)| self.service_name(frontend));
         let mut decision = format!("Service {name}, backend {}", seen.destination);
         if before.source.ip() != seen.source.ip() {
             decision += &format!(", which sees {} as the client", seen.source.ip());
@@ -259,16 +267,16 @@ impl Explainer<'_> {
         let row = flow.and_then(|flow| self.trial.ct_rows.get(flow.row));
         let row = row.and_then(|row| Some((row.backend, self.rows.get(row.backend)?)));
         let backend = row.map(|(row, backend)| entry(BACKENDS.name, &row, &backend));
-        let entries = held.map(|(_, entry)| entry).into_iter().chain(backend).chain(translation);
+        let entries = current.map(|(_, entry)| entry).into_iter().chain(backend).chain(translation);
         steps.push(step(at, &decision, entries.collect()));
         Ok(())
     }
 
     /// Whether our program is at its hook. Adds steps if it is not, and for third-party programs.
-    fn is_attached(&self, program: &'static str, link: u32, steps: &mut Vec<Step>) -> Result<bool, Error> {
-        let (pin, attach_type) = place(program, link, self.config.overlay);
-        let hook = self.kernel.hook(&pin, link, attach_type)?;
-        let at = link_name(link);
+    fn is_attached(&self, program: &'static str, ifindex: u32, steps: &mut Vec<Step>) -> Result<bool, Error> {
+        let (pin, attach_type) = place(program, ifindex, self.config.overlay);
+        let hook = self.kernel.hook(&pin, ifindex, attach_type)?;
+        let at = interface_name(ifindex);
         let foreign = |others: &[String], when: &str, steps: &mut Vec<Step>| {
             let say = |other| format!("program {other} is not Skep's and runs {when} {program}: it may drop anything");
             steps.extend(others.iter().map(|other| step(&at, &say(other), Vec::new())));
@@ -276,7 +284,7 @@ impl Explainer<'_> {
         foreign(&hook.before, "before", steps);
         match hook.own {
             None => steps.push(step(&at, &format!("{program} is not attached: see skep net verify"), Vec::new())),
-            Some(tag) if link != self.config.overlay && tag != self.trial.tag(program)? => {
+            Some(tag) if ifindex != self.config.overlay && tag != self.trial.tag(program)? => {
                 let decision = format!("another version of {program} is attached, which may decide differently");
                 steps.push(step(&at, &decision, Vec::new()));
             }
@@ -291,12 +299,12 @@ impl Explainer<'_> {
     pub(super) fn renew_affinity(&self, question: &Question, frontend: &Svc) -> Result<bool, Error> {
         let client = question.source.map_or(Ip::NONE, Ip::from);
         let key = AffinityKey { client, service: frontend.service };
-        let held = if frontend.affinity_timeout_s == 0 { None } else { self.kernel.maps.affinity.get(&key)? };
-        match held {
+        let affinity = if frontend.affinity_timeout_s == 0 { None } else { self.kernel.maps.affinity.get(&key)? };
+        match affinity {
             Some(last) => self.trial.affinity.put(&key, &last)?,
             None => drop(self.trial.affinity.delete(&key)?),
         }
-        Ok(held.is_some())
+        Ok(affinity.is_some())
     }
 
     /// Outcomes for a Service's other backends, if a program chooses the backend.
@@ -317,7 +325,7 @@ impl Explainer<'_> {
         for _ in 0..count.saturating_mul(ATTEMPTS).min(ATTEMPTS_MAX) {
             self.renew_affinity(question, &frontend)?;
             let outcome = self.follow(question, origin, asked, &mut Vec::new())?;
-            let is_new = |held: &Outcome| held.destination != outcome.destination;
+            let is_new = |it: &Outcome| it.destination != outcome.destination;
             if is_new(first) && others.iter().all(is_new) {
                 others.push(outcome);
             }

@@ -14,23 +14,29 @@ use crate::Error;
 impl Explainer<'_> {
     /// Adds a step for each direction in which policies select an end of the packet, until one does
     /// not allow it. `from_stack`: the host stack sends the packet to a pod.
-    pub(super) fn judge(&self, ends: &Ends, from_stack: bool, steps: &mut Vec<Step>) -> Result<(), Error> {
+    pub(super) fn evaluate_policy(&self, ends: &Ends, from_stack: bool, steps: &mut Vec<Step>) -> Result<(), Error> {
         let (from, to) = (ends.source.ip(), ends.destination.ip());
         let flags = |address| Ok::<u32, Error>(self.endpoint(address)?.map_or(0, |endpoint| endpoint.flags));
         let is_nodes = from_stack && self.kernel.maps.node_addresses.get(&from.into())? == Some(NODE_OWN);
         let egress = flags(from)? & EP_EGRESS != 0;
         let ingress = flags(to)? & EP_INGRESS != 0 && !is_nodes;
-        if egress && !self.judge_direction(from, POLICY_EGRESS, ends, steps)? {
+        if egress && !self.evaluate_direction(from, POLICY_EGRESS, ends, steps)? {
             return Ok(());
         }
         if ingress {
-            self.judge_direction(to, POLICY_INGRESS, ends, steps)?;
+            self.evaluate_direction(to, POLICY_INGRESS, ends, steps)?;
         }
         Ok(())
     }
 
     /// Adds the step for the policies of the pod `own`. Returns whether they allow the packet.
-    fn judge_direction(&self, own: IpAddr, direction: u8, ends: &Ends, steps: &mut Vec<Step>) -> Result<bool, Error> {
+    fn evaluate_direction(
+        &self,
+        own: IpAddr,
+        direction: u8,
+        ends: &Ends,
+        steps: &mut Vec<Step>,
+    ) -> Result<bool, Error> {
         let is_ingress = direction == POLICY_INGRESS;
         let rows = self.kernel.matching_rows((ends.source.ip(), ends.destination, ends.proto), direction, false)?;
         let first = rows.iter().map(|(_, row)| *row).fold(PolicyRow::default(), PolicyRow::merge);

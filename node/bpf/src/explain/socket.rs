@@ -69,7 +69,7 @@ impl Tables for Lookup<'_> {
 
     fn find(&self, base: u32, count: u32, wanted: &Backend) -> Option<u32> {
         (base..base.saturating_add(count))
-            .find(|&row| self.rows.get(row).is_some_and(|held| skep_logic::is_same(&held, wanted)))
+            .find(|&row| self.rows.get(row).is_some_and(|row| skep_logic::is_same(&row, wanted)))
     }
 
     fn is_node_address(&self, addr: &Ip) -> bool {
@@ -100,7 +100,7 @@ impl Tables for Lookup<'_> {
         self.tables.get(row)
     }
 
-    fn next_turn(&self, _service: u32) -> u32 {
+    fn next_round_robin(&self, _service: u32) -> u32 {
         0
     }
 
@@ -182,9 +182,9 @@ impl Explainer<'_> {
                 steps.push(step(at, "no Service has this address and port; not translated", Vec::new()));
                 return Ok(Ok(vec![asked]));
             }
-            let held = self.kernel.maps.services.get(&whole)?.unwrap_or_default();
+            let current = self.kernel.maps.services.get(&whole)?.unwrap_or_default();
             let decision = "the Service IP does not expose this port";
-            steps.push(step(at, decision, vec![entry(SVC.name, &whole, &held)]));
+            steps.push(step(at, decision, vec![entry(SVC.name, &whole, &current)]));
             return Ok(Err(refused(asked, Metric::Rejected)));
         }
         if frontend.makes_wait() {
@@ -226,10 +226,10 @@ impl Explainer<'_> {
         let mut entries = vec![entry(SVC.name, &key, &frontend)];
         let (row, backend) = chosen[0];
         entries.push(entry(BACKENDS.name, &row, &backend));
-        let held = AffinityKey { client, service: frontend.service };
-        let kept = if frontend.affinity_timeout_s == 0 { None } else { self.kernel.maps.affinity.get(&held)? };
+        let current = AffinityKey { client, service: frontend.service };
+        let kept = if frontend.affinity_timeout_s == 0 { None } else { self.kernel.maps.affinity.get(&current)? };
         let is_kept = chosen.len() == 1 && count > 1;
-        entries.extend(kept.filter(|_| is_kept).map(|kept| entry(AFFINITY.name, &held, &kept)));
+        entries.extend(kept.filter(|_| is_kept).map(|kept| entry(AFFINITY.name, &current, &kept)));
         let how = match (count, is_kept) {
             (1, _) => "its only backend".to_owned(),
             (_, true) if kept.is_none() && tables.hash.is_some() => "the backend of this client's hash".to_owned(),

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use skep_abi::{
     AFFINITY, ANNOUNCED, Affinity, AffinityKey, BACKENDS, BLOCKS, CONFIG, CONFIG_DEBUG, CONFIG_FOLLOWED,
     CONFIG_WATCHED, CONNTRACK, CT_COUNTS, CT_INDEX, Counter, CtCounts, CtEntry, CtRow, DOMAINS, EGRESS, ENDPOINTS,
-    IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MapKind, MapSpec, Metric, NODE_ADDRS, POLICY, POLICY_STATE,
+    IDENTITIES, INTERFACES, IPCACHE, MAGLEV, MAPS, METRICS, MapKind, MapSpec, Metric, NODE_ADDRS, POLICY, POLICY_STATE,
     POLICY_VERSION, PORT_RANGES, RESOLVED, ROUTE_MTU, SOURCES, SVC, Tuple, WRITES,
 };
 
@@ -41,7 +41,7 @@ const READ: [MapSpec; 20] = [
     PORT_RANGES,
     IPCACHE,
     NODE_ADDRS,
-    LINKS,
+    INTERFACES,
     ROUTE_MTU,
     ANNOUNCED,
     EGRESS,
@@ -136,12 +136,12 @@ impl Trial {
 /// A map with the same layout, and the entries that affect new connections.
 fn copy(kernel: &Inspector, spec: &MapSpec) -> Result<OwnedFd, Error> {
     let what = || format!("copy map {}", spec.name);
-    let held: sys::MapInfo = sys::info(kernel.pins.require_map(spec)?.as_fd()).context(what)?;
-    let map = create_map(spec, held.max_entries).context(what)?;
+    let info: sys::MapInfo = sys::info(kernel.pins.require_map(spec)?.as_fd()).context(what)?;
+    let map = create_map(spec, info.max_entries).context(what)?;
     let into = map.try_clone().context(what)?;
     match *spec {
-        CONNTRACK => copy_rows::<CtRow>(&kernel.pins, spec, map.as_fd(), held.max_entries)?,
-        CT_COUNTS => copy_rows::<CtCounts>(&kernel.pins, spec, map.as_fd(), held.max_entries)?,
+        CONNTRACK => copy_rows::<CtRow>(&kernel.pins, spec, map.as_fd(), info.max_entries)?,
+        CT_COUNTS => copy_rows::<CtCounts>(&kernel.pins, spec, map.as_fd(), info.max_entries)?,
         CT_INDEX => kernel.maps.ct_index.copy_to(into)?,
         CONFIG => {
             let mut config = kernel.maps.config.get(&0)?.unwrap_or_default();

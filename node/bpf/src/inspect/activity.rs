@@ -24,7 +24,7 @@ use crate::kernel::mapped::MappedRows;
 use crate::kernel::sock_diag::Query;
 use crate::kernel::stack::in_netns;
 use crate::kernel::table::Table;
-use crate::loader::attach::link_index;
+use crate::loader::attach::interface_index;
 use crate::{Error, Inspector, WaitingPacket};
 
 /// The states in which a client may still get data. Connected UDP sockets are established too.
@@ -175,7 +175,7 @@ impl Inspector {
         add(PROTO_UDP)?;
         for (netns, interface) in pods {
             // A namespace that has ended takes its interface with it.
-            if in_netns(netns, || add(PROTO_TCP)).transpose()?.is_none() && link_index(interface).is_ok() {
+            if in_netns(netns, || add(PROTO_TCP)).transpose()?.is_none() && interface_index(interface).is_ok() {
                 let error = io::Error::other("cannot enter the network namespace");
                 return Err(error).context(|| format!("list the sockets in {}", netns.display()));
             }

@@ -37,14 +37,14 @@ impl Inspector {
         let timeouts: HashMap<u32, u32> =
             frontends.map(|(_, frontend)| (frontend.service, frontend.affinity_timeout_s)).collect();
         let now = now_ns();
-        let rows = self.maps.affinity.dump()?.into_iter().map(|(key, held)| {
+        let rows = self.maps.affinity.dump()?.into_iter().map(|(key, affinity)| {
             let timeout = u64::from(timeouts.get(&key.service).copied().unwrap_or(0));
-            let silent = now.saturating_sub(held.used_ns) / NS_PER_S;
+            let silent = now.saturating_sub(affinity.used_ns) / NS_PER_S;
             AffinityRow {
                 client: client(&key.client),
                 service: names.get(&key.service).cloned().unwrap_or_default(),
                 service_id: key.service,
-                backend: SocketAddr::new(held.addr.into(), held.port.get()),
+                backend: SocketAddr::new(affinity.addr.into(), affinity.port.get()),
                 expires_s: timeout.saturating_sub(silent) as u32,
             }
         });

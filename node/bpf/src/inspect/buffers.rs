@@ -13,7 +13,7 @@ use crate::kernel::sys;
 use crate::{Error, Inspector};
 
 /// This map is not pinned, so it is found through a program.
-const HELD_FRAGMENTS: &str = "HELD_FRAGMENTS";
+const FRAGMENT_QUEUE: &str = "FRAGMENT_QUEUE";
 
 impl Inspector {
     /// How full each buffer is, from 0 to 1, by the name of its map. This consumes no entries.
@@ -23,10 +23,10 @@ impl Inspector {
     pub fn buffer_pressure(&self) -> Result<Vec<(&'static str, f64)>, Error> {
         let rings = MAPS.iter().filter(|spec| spec.kind == MapKind::RingBuf);
         let program = self.programs()?.into_iter().find(|row| row.name == "host_ingress");
-        let held = program.and_then(|row| find_map(row.id, HELD_FRAGMENTS)).map(|map| {
-            hash_pressure(&map).map(|used| (HELD_FRAGMENTS, used)).context(|| format!("list map {HELD_FRAGMENTS}"))
+        let fragments = program.and_then(|row| find_map(row.id, FRAGMENT_QUEUE)).map(|map| {
+            hash_pressure(&map).map(|used| (FRAGMENT_QUEUE, used)).context(|| format!("list map {FRAGMENT_QUEUE}"))
         });
-        rings.map(|spec| Ok((spec.name, self.ring_pressure(spec)?))).chain(held).collect()
+        rings.map(|spec| Ok((spec.name, self.ring_pressure(spec)?))).chain(fragments).collect()
     }
 
     /// A ring's first page has the consumer's position, and its second page the producer's.

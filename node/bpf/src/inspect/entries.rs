@@ -6,9 +6,9 @@ use std::os::fd::AsFd as _;
 use aya::Pod;
 use skep_abi::{
     AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, Backend, CONFIG, CONNECTIONS, CONNTRACK, CT_INDEX, CtRow, CtState, DOMAINS,
-    EGRESS, ENDPOINTS, FRAGMENTS, FragmentKey, FragmentPorts, IDENTITIES, IPCACHE, LAST_USED, LINKS, MAGLEV, MAPS,
+    EGRESS, ENDPOINTS, FRAGMENTS, FragmentKey, FragmentPorts, IDENTITIES, INTERFACES, IPCACHE, LAST_USED, MAGLEV, MAPS,
     METRICS, MaglevRow, MapKind, MapSpec, NAMES, NODE_ADDRS, POD_NETNS, POLICY, POLICY_STATE, POLICY_VERSION,
-    PORT_RANGES, RESOLVED, ROUTE_MTU, SOURCES, SVC, TRAFFIC, TURNS, TrafficBytes, TrafficKey, UDP_ORIGIN,
+    PORT_RANGES, RESOLVED, ROUND_ROBIN, ROUTE_MTU, SOURCES, SVC, TRAFFIC, TrafficBytes, TrafficKey, UDP_ORIGIN,
 };
 use skep_tables::{MapEntry, Show};
 
@@ -26,12 +26,15 @@ impl Inspector {
     /// # Errors
     /// The map cannot be read.
     pub fn entries(&self, map: &str) -> Result<Option<Vec<MapEntry>>, Error> {
+        // Older CLIs ask for these names.
+        let renamed = [("LINKS", INTERFACES.name), ("TURNS", ROUND_ROBIN.name)];
+        let map = renamed.iter().find(|(old, _)| old.eq_ignore_ascii_case(map)).map_or(map, |(_, new)| *new);
         let Some(spec) = MAPS.iter().find(|spec| spec.name.eq_ignore_ascii_case(map)) else { return Ok(None) };
         let maps = &self.maps;
         let mut entries = match *spec {
             SVC => list(spec, &maps.services)?,
             CONNECTIONS => list(spec, &maps.connections)?,
-            TURNS => list(spec, &maps.turns)?,
+            ROUND_ROBIN => list(spec, &maps.round_robin)?,
             SOURCES => list(spec, &maps.sources)?,
             PORT_RANGES => list(spec, &maps.port_ranges)?,
             UDP_ORIGIN => list(spec, &maps.udp_origin)?,
@@ -41,7 +44,7 @@ impl Inspector {
             IPCACHE => list(spec, &maps.ipcache)?,
             CT_INDEX => list(spec, &maps.ct_index)?,
             NODE_ADDRS => list(spec, &maps.node_addresses)?,
-            LINKS => list(spec, &maps.links)?,
+            INTERFACES => list(spec, &maps.interfaces)?,
             ROUTE_MTU => list(spec, &maps.route_mtus)?,
             ANNOUNCED => list(spec, &maps.announced)?,
             EGRESS => list(spec, &maps.egress)?,

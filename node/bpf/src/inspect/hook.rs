@@ -9,14 +9,14 @@ use std::path::Path;
 use skep_abi::{CONFIG_DETACHED, CONFIG_FOREIGN};
 use skep_tables::Difference;
 
-use crate::datapath::wait::wait_link;
+use crate::datapath::wait::wait_interface;
 use crate::error::Context as _;
 use crate::kernel::clsact::Clsact;
 use crate::kernel::probe::has_tcx;
 use crate::kernel::sys;
 use crate::loader::attach::{
-    AT_CGROUP, AT_L3_UPLINK, AT_OVERLAY, AT_POD, AT_UPLINK, AT_WAIT, AT_WIREGUARD, TCX_EGRESS, TCX_INGRESS, l3_links,
-    link_info, link_name, wireguard_links,
+    AT_CGROUP, AT_L3_UPLINK, AT_OVERLAY, AT_POD, AT_UPLINK, AT_WAIT, AT_WIREGUARD, TCX_EGRESS, TCX_INGRESS,
+    interface_name, l3_interfaces, link_info, wireguard_interfaces,
 };
 use crate::{Error, Inspector};
 
@@ -38,7 +38,7 @@ impl Inspector {
     /// The interface hook where one of our programs belongs. `pin` names its pinned link.
     pub(crate) fn hook(&self, pin: &str, ifindex: u32, attach_type: u32) -> Result<Hook, Error> {
         let what = || format!("inspect the programs of interface {ifindex}");
-        let held = self.pinned_program(pin).context(what)?;
+        let pinned = self.pinned_program(pin).context(what)?;
         let chain = AT_L3_UPLINK.iter().map(|(prefix, ..)| self.pinned_program(&format!("{prefix}{ifindex}")));
         let chain: Vec<u32> = chain.collect::<io::Result<_>>().context(what)?;
         let mut hook = Hook::default();
@@ -49,10 +49,10 @@ impl Inspector {
         };
         for id in ids.context(what)? {
             let Some(info) = program_info(id).context(what)? else { continue };
-            if id == held {
+            if id == pinned {
                 hook.own = Some(info.tag);
             }
-            if id == held || chain.contains(&id) {
+            if id == pinned || chain.contains(&id) {
                 continue;
             }
             let text = program_text(id, &info);
@@ -86,12 +86,12 @@ impl Inspector {
 
     /// Third-party programs at the socket hooks and external interfaces, as `NAME at HOOK`.
     pub(crate) fn other_programs(&self, cgroup: &Path) -> Result<Vec<String>, Error> {
-        let mut found: Vec<_> = self.others_at_sockets(cgroup)?.into_iter().map(|it| (it.held, it.key)).collect();
-        for (ifindex, (link, hooks)) in self.links_with_programs(0)? {
+        let mut found: Vec<_> = self.others_at_sockets(cgroup)?.into_iter().map(|it| (it.actual, it.key)).collect();
+        for (ifindex, (interface, hooks)) in self.interfaces_with_programs(0)? {
             for &(prefix, _, attach_type) in hooks {
                 // The interface may be gone, or have no qdisc for programs yet.
                 let hook = self.hook(&format!("{prefix}{ifindex}"), ifindex, attach_type).unwrap_or_default();
-                found.extend(hook.before.into_iter().chain(hook.after).map(|other| (other, link.clone())));
+                found.extend(hook.before.into_iter().chain(hook.after).map(|other| (other, interface.clone())));
             }
         }
         let text =
@@ -134,9 +134,9 @@ impl Inspector {
             }
         }
         let config = self.config()?;
-        for (ifindex, (place, hooks)) in self.links_with_programs(config.overlay)? {
+        for (ifindex, (place, hooks)) in self.interfaces_with_programs(config.overlay)? {
             let is_shared = config.flags & CONFIG_FOREIGN != 0
-                || self.maps.links.get(&ifindex)?.is_some_and(|link| link.is_secondary != 0);
+                || self.maps.interfaces.get(&ifindex)?.is_some_and(|interface| interface.is_secondary != 0);
             for &(prefix, program, attach_type) in hooks {
                 let pin = if ifindex == config.overlay { prefix.to_owned() } else { format!("{prefix}{ifindex}") };
                 let hook = match self.hook(&pin, ifindex, attach_type) {
@@ -157,15 +157,16 @@ impl Inspector {
     }
 
     /// The interfaces that should have programs, with their names and those programs.
-    fn links_with_programs(&self, overlay: u32) -> Result<BTreeMap<u32, (String, Expected)>, Error> {
+    fn interfaces_with_programs(&self, overlay: u32) -> Result<BTreeMap<u32, (String, Expected)>, Error> {
         let pods = self.endpoints()?.into_iter().map(|row| (row.ifindex, (row.pod, &AT_POD[..])));
-        let l3_links = l3_links()?;
-        let expected = |ifindex| if l3_links.contains(&ifindex) { &AT_L3_UPLINK[..] } else { &AT_UPLINK[..] };
-        let uplinks = self.maps.links.dump()?.into_iter().map(|(ifindex, _)| (ifindex, expected(ifindex)));
-        let links = uplinks.chain((overlay != 0).then_some((overlay, &AT_OVERLAY[..])));
-        let links = links.chain(wireguard_links().into_iter().map(|ifindex| (ifindex, &AT_WIREGUARD[..])));
-        let links = links.chain(wait_link().map(|ifindex| (ifindex, &AT_WAIT[..])));
-        Ok(pods.chain(links.map(|(ifindex, hooks)| (ifindex, (link_name(ifindex), hooks)))).collect())
+        let l3_interfaces = l3_interfaces()?;
+        let expected = |ifindex| if l3_interfaces.contains(&ifindex) { &AT_L3_UPLINK[..] } else { &AT_UPLINK[..] };
+        let uplinks = self.maps.interfaces.dump()?.into_iter().map(|(ifindex, _)| (ifindex, expected(ifindex)));
+        let interfaces = uplinks.chain((overlay != 0).then_some((overlay, &AT_OVERLAY[..])));
+        let interfaces =
+            interfaces.chain(wireguard_interfaces().into_iter().map(|ifindex| (ifindex, &AT_WIREGUARD[..])));
+        let interfaces = interfaces.chain(wait_interface().map(|ifindex| (ifindex, &AT_WAIT[..])));
+        Ok(pods.chain(interfaces.map(|(ifindex, hooks)| (ifindex, (interface_name(ifindex), hooks)))).collect())
     }
 }
 
@@ -192,6 +193,6 @@ pub(crate) fn place(program: &str, ifindex: u32, overlay: u32) -> (String, u32) 
     found.map_or_else(|| (String::new(), TCX_EGRESS), |(prefix, _, kind)| (format!("{prefix}{ifindex}"), *kind))
 }
 
-fn difference(key: String, desired: &str, held: &str) -> Difference {
-    Difference { table: "PROGRAMS", key, desired: desired.to_owned(), held: held.to_owned() }
+fn difference(key: String, desired: &str, actual: &str) -> Difference {
+    Difference { table: "PROGRAMS", key, desired: desired.to_owned(), actual: actual.to_owned() }
 }

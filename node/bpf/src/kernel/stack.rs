@@ -21,7 +21,7 @@ pub(crate) struct Route {
     /// Whether the address is the node's own.
     pub(crate) is_local: bool,
     /// The interface index.
-    pub(crate) link: u32,
+    pub(crate) ifindex: u32,
     /// Source address of the node's own packets.
     pub(crate) source: Option<IpAddr>,
 }
@@ -55,9 +55,9 @@ fn find_route(to: SocketAddr, proto: u8, from: Option<(SocketAddr, u32)>) -> io:
         let source = RouteAttribute::Sport(from.map_or(0, |(source, _)| source.port()));
         request.attributes.extend([RouteAttribute::IpProto(proto), source, RouteAttribute::Dport(to.port())]);
     }
-    if let Some((source, link)) = from {
+    if let Some((source, ifindex)) = from {
         request.header.source_prefix_length = bits;
-        request.attributes.extend([RouteAttribute::Source(source.ip().into()), RouteAttribute::Iif(link)]);
+        request.attributes.extend([RouteAttribute::Source(source.ip().into()), RouteAttribute::Iif(ifindex)]);
     }
     match Netlink::route()?.call(RouteNetlinkMessage::GetRoute(request), 0) {
         Ok(Some(RouteNetlinkMessage::NewRoute(found))) => Ok(decode_route(found)),
@@ -71,10 +71,10 @@ fn find_route(to: SocketAddr, proto: u8, from: Option<(SocketAddr, u32)>) -> io:
 }
 
 fn decode_route(message: RouteMessage) -> Result<Route, NoRoute> {
-    let mut route = Route { is_local: message.header.kind == RouteType::Local, link: 0, source: None };
+    let mut route = Route { is_local: message.header.kind == RouteType::Local, ifindex: 0, source: None };
     for attribute in message.attributes {
         match attribute {
-            RouteAttribute::Oif(link) => route.link = link,
+            RouteAttribute::Oif(ifindex) => route.ifindex = ifindex,
             RouteAttribute::PrefSource(RouteAddress::Inet(source)) => route.source = Some(source.into()),
             RouteAttribute::PrefSource(RouteAddress::Inet6(source)) => route.source = Some(source.into()),
             _ => {}

@@ -47,21 +47,21 @@ pub(crate) const LINK_CLSACT: u32 = u32::MAX;
 
 /// Programs for a kind of interface, in attach order: pin name prefix (followed by the ifindex),
 /// program and attach type.
-pub(crate) type AtLink<const N: usize = 2> = [(&'static str, &'static str, u32); N];
+pub(crate) type AtInterface<const N: usize = 2> = [(&'static str, &'static str, u32); N];
 
 /// At the host side of a pod's veth. Packets to the pod are checked before the pod can send any.
-pub(crate) static AT_POD: AtLink = [("podin_", "pod_ingress", TCX_EGRESS), ("pod_", "pod_egress", TCX_INGRESS)];
+pub(crate) static AT_POD: AtInterface = [("podin_", "pod_ingress", TCX_EGRESS), ("pod_", "pod_egress", TCX_INGRESS)];
 /// Also at the pod's side of a netkit pair. It is only a shortcut.
-pub(crate) static AT_NETKIT: AtLink<1> = [("netkit_", "pod_netkit", NETKIT_PEER)];
+pub(crate) static AT_NETKIT: AtInterface<1> = [("netkit_", "pod_netkit", NETKIT_PEER)];
 /// At the host side of the veth of another CNI's pod. Only a service proxy loads them.
-pub(crate) static AT_FOREIGN_POD: AtLink =
+pub(crate) static AT_FOREIGN_POD: AtInterface =
     [("foreign_ingress_", "foreign_ingress", TCX_EGRESS), ("foreign_egress_", "foreign_egress", TCX_INGRESS)];
 /// At external interfaces. Replies must be translated before the first request comes in.
-pub(crate) static AT_UPLINK: AtLink =
+pub(crate) static AT_UPLINK: AtInterface =
     [("host_egress_", "host_egress", TCX_EGRESS), ("host_ingress_", "host_ingress", TCX_INGRESS)];
 /// At external interfaces without a link-layer header. At each hook they run in this order. They
 /// add a temporary header, since a variable header length would slow down all interfaces.
-pub(crate) static AT_L3_UPLINK: AtLink<5> = [
+pub(crate) static AT_L3_UPLINK: AtInterface<5> = [
     ("l3_egress_", "l3_egress", TCX_EGRESS),
     AT_UPLINK[0],
     ("l3_strip_", "l3_strip", TCX_EGRESS),
@@ -69,15 +69,15 @@ pub(crate) static AT_L3_UPLINK: AtLink<5> = [
     AT_UPLINK[1],
 ];
 /// At the tunnel's device. There is only one, so the pin names have no ifindex.
-pub(crate) static AT_OVERLAY: AtLink =
+pub(crate) static AT_OVERLAY: AtInterface =
     [("overlay_egress", "overlay_egress", TCX_EGRESS), ("overlay_ingress", "overlay_ingress", TCX_INGRESS)];
 /// At the device for the host's connections to sleeping Services.
-pub(crate) static AT_WAIT: AtLink<1> = [("host_wait_", "host_wait", TCX_INGRESS)];
+pub(crate) static AT_WAIT: AtInterface<1> = [("host_wait_", "host_wait", TCX_INGRESS)];
 /// At Skep's WireGuard devices.
-pub(crate) static AT_WIREGUARD: AtLink<1> = [("wireguard_", "wg_ingress", TCX_INGRESS)];
+pub(crate) static AT_WIREGUARD: AtInterface<1> = [("wireguard_", "wg_ingress", TCX_INGRESS)];
 
 /// In the drivers of these interfaces.
-const IN_DRIVER: AtLink<1> = [("xdp_", "host_xdp", XDP)];
+const IN_DRIVER: AtInterface<1> = [("xdp_", "host_xdp", XDP)];
 /// `XDP_FLAGS_DRV_MODE`
 const NATIVE: u32 = 1 << 2;
 
@@ -95,7 +95,7 @@ pub(crate) fn attach_cgroup(pins: &Pins, programs: &Programs, cgroup: &Path) -> 
 
 /// Attaches the programs of an external interface.
 pub(crate) fn attach_uplink(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
-    attach_link(pins, programs, &AT_UPLINK, ifindex)
+    attach_interface(pins, programs, &AT_UPLINK, ifindex)
 }
 
 /// Attaches the programs of an external interface without a link-layer header: all of them or none,
@@ -106,16 +106,16 @@ pub(crate) fn attach_l3_uplink(pins: &Pins, programs: &Programs, ifindex: u32) -
     if !has_link(pins, &AT_L3_UPLINK, ifindex)? {
         detach_all()?;
     }
-    attach_link(pins, programs, &AT_L3_UPLINK, ifindex).or_else(|error| detach_all().and(Err(error)))
+    attach_interface(pins, programs, &AT_L3_UPLINK, ifindex).or_else(|error| detach_all().and(Err(error)))
 }
 
 /// The interfaces of the calling thread's network namespace that have no Ethernet header.
-pub(crate) fn l3_links() -> Result<Vec<u32>, Error> {
+pub(crate) fn l3_interfaces() -> Result<Vec<u32>, Error> {
     let all = nix::ifaddrs::getifaddrs().context(|| "list interfaces".to_owned())?;
     let is_l3 = |address: SockaddrStorage| address.as_link_addr().is_some_and(|own| own.hatype() != libc::ARPHRD_ETHER);
     Ok(all
-        .filter(|link| link.address.is_none_or(is_l3))
-        .filter_map(|link| link_index(&link.interface_name).ok())
+        .filter(|it| it.address.is_none_or(is_l3))
+        .filter_map(|it| interface_index(&it.interface_name).ok())
         .collect())
 }
 
@@ -131,7 +131,7 @@ pub(crate) fn retain_uplinks(pins: &Pins, is_kept: impl Fn(u32) -> bool) -> Resu
 
 /// Attaches the XDP program to an interface.
 pub(crate) fn attach_driver(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
-    attach_link(pins, programs, &IN_DRIVER, ifindex).map_err(|error| match error {
+    attach_interface(pins, programs, &IN_DRIVER, ifindex).map_err(|error| match error {
         Error::Sys { source, .. } => Error::Xdp { ifindex, source },
         other => other,
     })
@@ -145,30 +145,30 @@ pub(crate) fn detach_driver(pins: &Pins, ifindex: u32) -> Result<(), Error> {
 /// Attaches the programs of the tunnel's device, or detaches them if `ifindex` is `None`.
 pub(crate) fn attach_overlay(pins: &Pins, programs: &Programs, ifindex: Option<u32>) -> Result<(), Error> {
     AT_OVERLAY.into_iter().try_for_each(|(pin, program, kind)| match ifindex {
-        Some(ifindex) => attach(pins, pin, programs.get(program).as_fd(), &Target::link(ifindex, kind)),
+        Some(ifindex) => attach(pins, pin, programs.get(program).as_fd(), &Target::interface(ifindex, kind)),
         None => detach(pins, pin),
     })
 }
 
 /// Skep's WireGuard devices in the calling thread's network namespace.
-pub(crate) fn wireguard_links() -> Vec<u32> {
-    WIREGUARD_DEVICES.iter().filter_map(|name| link_index(name).ok()).collect()
+pub(crate) fn wireguard_interfaces() -> Vec<u32> {
+    WIREGUARD_DEVICES.iter().filter_map(|name| interface_index(name).ok()).collect()
 }
 
 /// Attaches the program of a WireGuard device.
 pub(crate) fn attach_wireguard(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
-    attach_link(pins, programs, &AT_WIREGUARD, ifindex)
+    attach_interface(pins, programs, &AT_WIREGUARD, ifindex)
 }
 
 /// Attaches the program of the wait device, unless it has that of any version.
 pub(crate) fn ensure_wait_link(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
-    if has_link(pins, &AT_WAIT, ifindex)? { Ok(()) } else { attach_link(pins, programs, &AT_WAIT, ifindex) }
+    if has_link(pins, &AT_WAIT, ifindex)? { Ok(()) } else { attach_interface(pins, programs, &AT_WAIT, ifindex) }
 }
 
 /// Attaches the programs of a pod's veth or netkit pair, by its host side.
 pub(crate) fn attach_pod(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
-    attach_link(pins, programs, &AT_POD, ifindex)?;
-    match attach_link(pins, programs, &AT_NETKIT, ifindex) {
+    attach_interface(pins, programs, &AT_POD, ifindex)?;
+    match attach_interface(pins, programs, &AT_NETKIT, ifindex) {
         // The interface is a veth, or the kernel has no netkit.
         Err(Error::Sys { source, .. }) if matches!(source.raw_os_error(), Some(libc::ENXIO | libc::EINVAL)) => Ok(()),
         attached => attached,
@@ -180,7 +180,7 @@ pub(crate) fn ensure_foreign_pod(pins: &Pins, programs: &Programs, ifindex: u32)
     if has_link(pins, &AT_FOREIGN_POD, ifindex)? {
         Ok(())
     } else {
-        attach_link(pins, programs, &AT_FOREIGN_POD, ifindex)
+        attach_interface(pins, programs, &AT_FOREIGN_POD, ifindex)
     }
 }
 
@@ -190,9 +190,9 @@ pub(crate) fn retain_foreign_pods(pins: &Pins, is_kept: impl Fn(u32) -> bool) ->
     pins.links()?.iter().filter(is_stale).try_for_each(|name| detach(pins, name))
 }
 
-fn attach_link(pins: &Pins, programs: &Programs, all: &[(&str, &str, u32)], ifindex: u32) -> Result<(), Error> {
+fn attach_interface(pins: &Pins, programs: &Programs, all: &[(&str, &str, u32)], ifindex: u32) -> Result<(), Error> {
     for (prefix, program, attach_type) in all {
-        let target = Target::link(ifindex, *attach_type);
+        let target = Target::interface(ifindex, *attach_type);
         attach(pins, &format!("{prefix}{ifindex}"), programs.get(program).as_fd(), &target)?;
     }
     Ok(())
@@ -205,7 +205,7 @@ pub(crate) fn has_pod(pins: &Pins, ifindex: u32) -> Result<bool, Error> {
 
 fn has_link(pins: &Pins, all: &[(&str, &str, u32)], ifindex: u32) -> Result<bool, Error> {
     for (prefix, _, attach_type) in all {
-        if !is_attached(pins, &format!("{prefix}{ifindex}"), &Target::link(ifindex, *attach_type))? {
+        if !is_attached(pins, &format!("{prefix}{ifindex}"), &Target::interface(ifindex, *attach_type))? {
             return Ok(false);
         }
     }
@@ -238,7 +238,7 @@ pub(crate) fn adopt_links(pins: &Pins, programs: &Programs) -> Result<(), Error>
             .find_map(|all| find(all, &name))
             .or_else(|| find_uplink(&name));
         let Some((ifindex, program, attach_type)) = known else { continue };
-        let target = Target::link(ifindex, attach_type);
+        let target = Target::interface(ifindex, attach_type);
         if !programs.find(program).map_or(Ok(false), |program| replace(pins, &name, program.as_fd(), &target))? {
             detach(pins, &name)?;
         }
@@ -260,12 +260,12 @@ pub(crate) fn forget_others(pins: &Pins, programs: &Programs) -> Result<(), Erro
 }
 
 /// The index of an interface in the calling thread's network namespace.
-pub(crate) fn link_index(name: &str) -> Result<u32, Error> {
-    nix::net::if_::if_nametoindex(name).map_err(|_| Error::NoLink { name: name.to_owned() })
+pub(crate) fn interface_index(name: &str) -> Result<u32, Error> {
+    nix::net::if_::if_nametoindex(name).map_err(|_| Error::NoInterface { name: name.to_owned() })
 }
 
 /// Name of an interface in the calling thread's network namespace, or else its index.
-pub(crate) fn link_name(ifindex: u32) -> String {
+pub(crate) fn interface_name(ifindex: u32) -> String {
     let name = nix::net::if_::if_indextoname(ifindex).ok().and_then(|name| name.into_string().ok());
     name.unwrap_or_else(|| format!("interface {ifindex}"))
 }
@@ -279,7 +279,7 @@ struct Target {
 }
 
 impl Target {
-    fn link(ifindex: u32, attach_type: u32) -> Self {
+    fn interface(ifindex: u32, attach_type: u32) -> Self {
         // A driver has room for one program, and its link shows no attach type.
         let (shown, flags) = if attach_type == XDP { (0, NATIVE) } else { (attach_type, 0) };
         Self { fd_or_ifindex: ifindex, id: u64::from(ifindex) | u64::from(shown) << 32, attach_type, flags }
@@ -311,7 +311,7 @@ fn attach_filter(
     let (ifindex, what) = (target.fd_or_ifindex, || format!("attach {name} as a tc filter"));
     match clsact.ensure_qdisc(ifindex) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
-            return Err(Error::IngressQdisc { name: link_name(ifindex) });
+            return Err(Error::IngressQdisc { name: interface_name(ifindex) });
         }
         ensured => ensured.context(what)?,
     }
@@ -326,7 +326,7 @@ pub(crate) fn link_info(path: &Path) -> io::Result<Option<sys::LinkInfo>> {
     let Some(Filter { ifindex, is_ingress, prog_id, .. }) = Filter::read(path) else {
         return sys::open_pin(path)?.map(|link| sys::info(link.as_fd())).transpose();
     };
-    let target = Target::link(ifindex, if is_ingress { TCX_INGRESS } else { TCX_EGRESS }).id;
+    let target = Target::interface(ifindex, if is_ingress { TCX_INGRESS } else { TCX_EGRESS }).id;
     Ok(Some(sys::LinkInfo { kind: LINK_CLSACT, prog_id, target, ..sys::LinkInfo::default() }))
 }
 

@@ -79,8 +79,8 @@ fn plain_name(spec: &MapSpec, field: &Field) -> &'static str {
     match (spec.name, field.is_key) {
         _ if field.kind == FieldKind::Address => "addr",
         (_, true) if is_array(spec) => "index",
-        ("TURNS" | "SVC_STATS", true) => "service",
-        ("LINKS", true) => "ifindex",
+        ("ROUND_ROBIN" | "SVC_STATS", true) => "service",
+        ("INTERFACES", true) => "ifindex",
         ("POD_NETNS", true) => "netns_cookie",
         (_, true) => "key",
         ("CONNECTIONS", _) => "open",
@@ -90,7 +90,7 @@ fn plain_name(spec: &MapSpec, field: &Field) -> &'static str {
         ("POLICY_HITS", _) => "hits",
         ("POLICY_VERSION", _) => "version",
         ("ROUTE_MTU", _) => "mtu",
-        ("TURNS", _) => "turn",
+        ("ROUND_ROBIN", _) => "position",
         _ => "value",
     }
 }

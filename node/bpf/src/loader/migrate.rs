@@ -182,7 +182,7 @@ fn has_table(pins: &Pins, sizes: &Sizes) -> bool {
 /// Whether the programs use maps of another version: by the version in `CONFIG`, because a layout
 /// differs, or because a map is missing.
 fn is_outdated(pins: &Pins) -> Result<bool, Error> {
-    if held_version(pins)?.is_some_and(|held| held != ABI_VERSION) {
+    if pinned_version(pins)?.is_some_and(|it| it != ABI_VERSION) {
         return Ok(true);
     }
     for spec in &MAPS {
@@ -198,7 +198,7 @@ fn is_outdated(pins: &Pins) -> Result<bool, Error> {
 }
 
 /// The version in `CONFIG`, whose offset never changes; `None` if unset.
-fn held_version(pins: &Pins) -> Result<Option<u32>, Error> {
+fn pinned_version(pins: &Pins) -> Result<Option<u32>, Error> {
     const AT: usize = std::mem::offset_of!(skep_abi::Config, abi);
     let what = || "read the version of the tables".to_owned();
     let Some(map) = sys::open_pin(&pins.map(&CONFIG)).context(what)? else { return Ok(None) };

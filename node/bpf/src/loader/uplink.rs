@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use skep_abi::{Config, Ip, Link};
+use skep_abi::{Config, Interface, Ip};
 
 use crate::loader::attach;
 use crate::loader::load::Programs;
@@ -11,7 +11,7 @@ use crate::{Error, Xdp};
 
 /// An external interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LinkSpec {
+pub struct InterfaceSpec {
     /// The interface index.
     pub ifindex: u32,
     /// The addresses. If the kernel names no source address for a route, that in the Node object is
@@ -31,28 +31,28 @@ pub struct LinkSpec {
 pub(crate) fn attach(
     pins: &Pins,
     programs: &Programs,
-    links: &[LinkSpec],
+    interfaces: &[InterfaceSpec],
     xdp: Xdp,
     tunnel: bool,
 ) -> Result<(), Error> {
-    let l3_links = attach::l3_links()?;
-    let attach = |link: &LinkSpec| {
+    let l3_interfaces = attach::l3_interfaces()?;
+    let attach = |interface: &InterfaceSpec| {
         // XDP needs a link-layer header.
-        if l3_links.contains(&link.ifindex) {
-            return attach::attach_l3_uplink(pins, programs, link.ifindex);
+        if l3_interfaces.contains(&interface.ifindex) {
+            return attach::attach_l3_uplink(pins, programs, interface.ifindex);
         }
-        attach::attach_uplink(pins, programs, link.ifindex)?;
+        attach::attach_uplink(pins, programs, interface.ifindex)?;
         // The XDP program leaves some packets to the tc programs, so these come first.
-        sync_driver(pins, programs, link, xdp, tunnel)
+        sync_driver(pins, programs, interface, xdp, tunnel)
     };
-    links.iter().map(|link| tolerate(link, attach(link))).fold(Ok(()), Result::and)
+    interfaces.iter().map(|interface| tolerate(interface, attach(interface))).fold(Ok(()), Result::and)
 }
 
 /// Turns an error at a secondary interface into a warning, because nobody has asked for that one.
-pub(crate) fn tolerate(link: &LinkSpec, outcome: Result<(), Error>) -> Result<(), Error> {
+pub(crate) fn tolerate(interface: &InterfaceSpec, outcome: Result<(), Error>) -> Result<(), Error> {
     match outcome {
-        Err(error) if link.is_secondary => {
-            let (interface, error) = (attach::link_name(link.ifindex), &error as &dyn std::error::Error);
+        Err(error) if interface.is_secondary => {
+            let (interface, error) = (attach::interface_name(interface.ifindex), &error as &dyn std::error::Error);
             tracing::warn!(interface, error, "failed to set up interface; pod traffic is not masqueraded there");
             Ok(())
         }
@@ -61,18 +61,24 @@ pub(crate) fn tolerate(link: &LinkSpec, outcome: Result<(), Error>) -> Result<()
 }
 
 /// Attaches or detaches the XDP program, according to the mode.
-fn sync_driver(pins: &Pins, programs: &Programs, link: &LinkSpec, xdp: Xdp, tunnel: bool) -> Result<(), Error> {
+fn sync_driver(
+    pins: &Pins,
+    programs: &Programs,
+    interface: &InterfaceSpec,
+    xdp: Xdp,
+    tunnel: bool,
+) -> Result<(), Error> {
     let wanted = match xdp {
         Xdp::Off => false,
-        Xdp::Auto => !link.is_veth && !tunnel,
+        Xdp::Auto => !interface.is_veth && !tunnel,
         Xdp::Native => true,
     };
-    if !wanted || link.is_secondary {
-        return attach::detach_driver(pins, link.ifindex);
+    if !wanted || interface.is_secondary {
+        return attach::detach_driver(pins, interface.ifindex);
     }
-    match attach::attach_driver(pins, programs, link.ifindex) {
+    match attach::attach_driver(pins, programs, interface.ifindex) {
         Err(error) if xdp == Xdp::Auto => {
-            tracing::info!(ifindex = link.ifindex, %error, "driver does not support XDP; falling back to tc");
+            tracing::info!(ifindex = interface.ifindex, %error, "driver does not support XDP; falling back to tc");
             Ok(())
         }
         outcome => outcome,
@@ -82,19 +88,19 @@ fn sync_driver(pins: &Pins, programs: &Programs, link: &LinkSpec, xdp: Xdp, tunn
 /// The node's addresses on an interface: the one in the Node object if the interface has it, or
 /// else the interface's first. If the interface has none of the family, it is the one in the Node
 /// object.
-pub(crate) fn row(config: &Config, link: &LinkSpec) -> Link {
+pub(crate) fn row(config: &Config, interface: &InterfaceSpec) -> Interface {
     let name = |own: Ip, v4: bool| {
         let mut there =
-            link.addresses.iter().filter(|address| address.is_ipv4() == v4).map(|&address| Ip::from(address));
+            interface.addresses.iter().filter(|address| address.is_ipv4() == v4).map(|&address| Ip::from(address));
         let first = there.clone().next();
         if there.any(|ip| ip == own) { own } else { first.unwrap_or(own) }
     };
-    let gateway_v6 = link.gateway_v6.map_or(Ip::NONE, Ip::from);
-    Link {
+    let gateway_v6 = interface.gateway_v6.map_or(Ip::NONE, Ip::from);
+    Interface {
         v4: name(config.node_v4, true),
         v6: name(config.node_v6, false),
         gateway_v6,
-        is_secondary: link.is_secondary.into(),
-        has_containers: link.has_containers.into(),
+        is_secondary: interface.is_secondary.into(),
+        has_containers: interface.has_containers.into(),
     }
 }

@@ -31,7 +31,7 @@ pub enum Wrapping {
     /// The serial numbers of the free rows of `CONNTRACK`.
     RowSerials,
     /// The positions of round robin.
-    Turns,
+    RoundRobin,
     /// The buckets of the Services' latency histograms.
     LatencyBuckets,
     /// The clock of outlier detection: all rows were taken just before it wrapped.
@@ -60,8 +60,8 @@ impl Inspector {
                 })
             }
             Wrapping::PolicyGeneration => {
-                let held = maps.policy_state.get(&0)?.unwrap_or_default();
-                maps.policy_state.put(&0, &PolicyEpoch { generation: u32::MAX, ..held })?;
+                let epoch = maps.policy_state.get(&0)?.unwrap_or_default();
+                maps.policy_state.put(&0, &PolicyEpoch { generation: u32::MAX, ..epoch })?;
                 Box::new(|now| Ok(now.maps.policy_state.get(&0)?.is_some_and(|state| state.generation < HALF)))
             }
             Wrapping::Writes => {
@@ -80,10 +80,12 @@ impl Inspector {
                 let aged: Vec<u32> = (0..rows.len()).filter(is_aged).collect();
                 Box::new(move |_| Ok(aged.iter().filter_map(|row| rows.get(*row)).any(|it| it.status.serial < 1 << 15)))
             }
-            Wrapping::Turns => {
-                let aged: Vec<u32> = maps.turns.dump()?.into_iter().map(|(id, _)| id).collect();
-                aged.iter().try_for_each(|id| maps.turns.put(id, &u32::MAX))?;
-                Box::new(move |now| Ok(now.maps.turns.dump()?.iter().any(|(id, at)| aged.contains(id) && *at < HALF)))
+            Wrapping::RoundRobin => {
+                let aged: Vec<u32> = maps.round_robin.dump()?.into_iter().map(|(id, _)| id).collect();
+                aged.iter().try_for_each(|id| maps.round_robin.put(id, &u32::MAX))?;
+                Box::new(move |now| {
+                    Ok(now.maps.round_robin.dump()?.iter().any(|(id, at)| aged.contains(id) && *at < HALF))
+                })
             }
             Wrapping::LatencyBuckets => {
                 let (map, mut aged) = (self.pins.require_map(&SVC_STATS)?, Vec::new());

@@ -29,7 +29,7 @@ pub struct DomainRecorder {
     domains: Table<Name, u32>,
     resolved: Table<ResolvedKey, Resolved>,
     /// The keys of `resolved`, by interface.
-    held: HashMap<u32, BTreeSet<Ip>>,
+    by_pod: HashMap<u32, BTreeSet<Ip>>,
 }
 
 /// An address that a pod has resolved.
@@ -55,12 +55,17 @@ impl DomainRecorder {
     pub fn open(pin_dir: &Path) -> Result<Self, Error> {
         let pins = Pins::new(pin_dir);
         let resolved: Table<ResolvedKey, Resolved> = Table::new(pins.require_map(&RESOLVED)?, RESOLVED);
-        let mut held = HashMap::<u32, BTreeSet<Ip>>::new();
+        let mut by_pod = HashMap::<u32, BTreeSet<Ip>>::new();
         for (key, _) in resolved.dump()? {
-            held.entry(key.ifindex).or_default().insert(key.addr);
+            by_pod.entry(key.ifindex).or_default().insert(key.addr);
         }
         let (endpoints, domains) = (pins.require_map(&ENDPOINTS)?, pins.require_map(&DOMAINS)?);
-        Ok(Self { endpoints: Table::new(endpoints, ENDPOINTS), domains: Table::new(domains, DOMAINS), resolved, held })
+        Ok(Self {
+            endpoints: Table::new(endpoints, ENDPOINTS),
+            domains: Table::new(domains, DOMAINS),
+            resolved,
+            by_pod,
+        })
     }
 
     /// Records an answer to the pod that has the address `client`, if a policy has the name. `name`
@@ -87,13 +92,17 @@ impl DomainRecorder {
             match self.resolved.put(&key, &value) {
                 // Expired entries stay, so the map would be full for as long as their pods run.
                 Err(Error::Full(_)) => {
-                    let largest = self.held.iter().max_by_key(|(_, held)| held.len()).map_or(ifindex, |(pod, _)| *pod);
+                    let largest = self
+                        .by_pod
+                        .iter()
+                        .max_by_key(|(_, addresses)| addresses.len())
+                        .map_or(ifindex, |(pod, _)| *pod);
                     self.make_room(largest, 1)?;
                     self.resolved.put(&key, &value)?;
                 }
                 written => written?,
             }
-            self.held.entry(ifindex).or_default().insert(key.addr);
+            self.by_pod.entry(ifindex).or_default().insert(key.addr);
         }
         Ok(())
     }
@@ -103,11 +112,11 @@ impl DomainRecorder {
     /// # Errors
     /// A map cannot be read or written.
     pub fn sweep(&mut self) -> Result<(), Error> {
-        if self.held.is_empty() {
+        if self.by_pod.is_empty() {
             return Ok(());
         }
         let pods: HashSet<u32> = self.endpoints.dump()?.into_iter().map(|(_, endpoint)| endpoint.ifindex).collect();
-        for (ifindex, addresses) in self.held.extract_if(|ifindex, _| !pods.contains(ifindex)) {
+        for (ifindex, addresses) in self.by_pod.extract_if(|ifindex, _| !pods.contains(ifindex)) {
             addresses
                 .into_iter()
                 .try_for_each(|addr| self.resolved.delete(&ResolvedKey { ifindex, addr }).map(drop))?;
@@ -117,18 +126,18 @@ impl DomainRecorder {
 
     /// Forgets an eighth of the addresses of a pod that has at least `limit`.
     fn make_room(&mut self, ifindex: u32, limit: usize) -> Result<(), Error> {
-        let Some(held) = self.held.get_mut(&ifindex).filter(|held| held.len() >= limit) else {
+        let Some(by_pod) = self.by_pod.get_mut(&ifindex).filter(|addresses| addresses.len() >= limit) else {
             return Ok(());
         };
         let mut by_age = Vec::new();
-        for &addr in held.iter() {
+        for &addr in by_pod.iter() {
             let value = self.resolved.get(&ResolvedKey { ifindex, addr })?.unwrap_or_default();
             by_age.push((value.expires_s.into_iter().fold(value.used_s, u32::max), addr));
         }
         by_age.sort_unstable();
-        for (_, addr) in by_age.into_iter().take(held.len().div_ceil(8)) {
+        for (_, addr) in by_age.into_iter().take(by_pod.len().div_ceil(8)) {
             self.resolved.delete(&ResolvedKey { ifindex, addr })?;
-            held.remove(&addr);
+            by_pod.remove(&addr);
         }
         Ok(())
     }
@@ -137,8 +146,8 @@ impl DomainRecorder {
 /// Extends a pattern's TTL. A new pattern replaces the one that expires first.
 fn add(value: &mut Resolved, id: u32, expires_s: u32) {
     let slots = value.patterns.iter_mut().zip(&mut value.expires_s);
-    if let Some((pattern, held_s)) = slots.min_by_key(|(pattern, held_s)| (**pattern != id, **held_s)) {
-        *held_s = if std::mem::replace(pattern, id) == id { expires_s.max(*held_s) } else { expires_s };
+    if let Some((pattern, until_s)) = slots.min_by_key(|(pattern, until_s)| (**pattern != id, **until_s)) {
+        *until_s = if std::mem::replace(pattern, id) == id { expires_s.max(*until_s) } else { expires_s };
     }
 }
 

@@ -94,9 +94,9 @@ impl TrafficMeter {
             self.accounts.entry(*key).or_default();
         }
         for (key, account) in &mut self.accounts {
-            let held = ended.remove(key);
-            account.ended = held.map(|held| account.ended.filter(|(old, _)| *old == held).unwrap_or((held, now)));
-            account.level = held.unwrap_or_default();
+            let current = ended.remove(key);
+            account.ended = current.map(|it| account.ended.filter(|(old, _)| *old == it).unwrap_or((it, now)));
+            account.level = current.unwrap_or_default();
         }
         let mut sockets = self.observe_sockets(kernel, pods)?;
         let mut open = self.observe_tracked(kernel, &mut sockets)?;

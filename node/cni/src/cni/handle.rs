@@ -9,8 +9,8 @@ use skep_netmodel::ServiceTranslation;
 
 use super::{AddResult, Address, Config, Error, Interface, Request, Route};
 use crate::bandwidth::Bandwidth;
+use crate::interface::host_prefix_len;
 use crate::lease::{Attachment, AttachmentKey};
-use crate::link::host_prefix_len;
 use crate::network::{Network, Pod, gateway};
 
 /// Handles `request` and returns the JSON of its result, which is empty for commands without a

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use crate::cni::{AddResult, Address, Config, Error, Interface, Request};
-use crate::link::Links;
+use crate::interface::Interfaces;
 use crate::netns::Netns;
 
 pub(super) async fn answer(request: &Request, config: &Config) -> Result<String, Error> {
@@ -25,9 +25,9 @@ pub(super) async fn answer(request: &Request, config: &Config) -> Result<String,
 
 async fn set_up(request: &Request) -> std::io::Result<()> {
     let netns = Netns::open(&request.netns)?;
-    let links = Links::connect(&netns).await?;
-    let link = links.get(&request.ifname).await?.ok_or(std::io::ErrorKind::NotFound)?;
-    links.set_up(link.index).await
+    let interfaces = Interfaces::connect(&netns).await?;
+    let interface = interfaces.get(&request.ifname).await?.ok_or(std::io::ErrorKind::NotFound)?;
+    interfaces.set_up(interface.index).await
 }
 
 fn add_result(request: &Request) -> AddResult {

@@ -99,7 +99,7 @@ async fn pods() {
 
     node::remove_sandbox(&client, &a).await;
     assert_eq!(daemon.network.attachments().await.len(), 1);
-    assert_eq!(host_links(), 1);
+    assert_eq!(host_interfaces(), 1);
     let in_pod = format!("--net={}", daemon.network.attachments().await[0].netns.display());
     let shown = Command::new("nsenter").args([&in_pod, "ip", "-details", "link", "show", "eth0"]).output().unwrap();
     let shown = String::from_utf8(shown.stdout).unwrap();
@@ -113,7 +113,7 @@ async fn pods() {
     containerd.stop().await.unwrap();
     assert_eq!(cgroups.processes(&place.cgroup), Vec::<i32>::new());
     wait_until("the pods' interfaces to be removed with their namespaces", Duration::from_secs(60), || {
-        Ok(host_links() == 0)
+        Ok(host_interfaces() == 0)
     })
     .unwrap();
     skep_cri::clean(&place.state_dir, &place.cgroup).unwrap();
@@ -167,17 +167,17 @@ async fn restarts(place: &Place, archive: &std::path::Path, containerd: Containe
 /// The next start removes an interface without a lease, and GC removes what it does not list.
 async fn leftovers(place: &Place, daemon: Daemon) {
     ip(&["link", "add", "skp0stale", "type", "veth", "peer", "name", "stale1"]);
-    assert_eq!(host_links(), 3);
+    assert_eq!(host_interfaces(), 3);
     drop(daemon);
     let daemon = Daemon::start(place).await;
-    assert_eq!(host_links(), 2);
+    assert_eq!(host_interfaces(), 2);
     let keep = daemon.network.attachments().await.remove(0);
     let valid = serde_json::json!([{ "containerID": keep.container_id, "ifname": keep.ifname }]);
     let config = serde_json::json!({ "cniVersion": "1.1.0", "cni.dev/valid-attachments": valid }).to_string();
     let gc = CniRequest { command: "GC".to_owned(), config: config.into_bytes(), ..CniRequest::default() };
     assert_eq!(skep_cni::handle_cni(&daemon.network, &gc).await.unwrap(), "");
     assert_eq!(daemon.network.attachments().await, std::slice::from_ref(&keep));
-    assert_eq!(host_links(), 1);
+    assert_eq!(host_interfaces(), 1);
 
     let config = serde_json::json!({ "cniVersion": "1.1.0", "prevResult": { "ips": [{ "address": "10.99.0.9/32" }] } });
     let mut check = CniRequest {
@@ -236,7 +236,7 @@ fn ip(args: &[&str]) {
 }
 
 /// The number of pod interfaces on the node.
-fn host_links() -> usize {
+fn host_interfaces() -> usize {
     let output = std::process::Command::new("ip").args(["-o", "link"]).output().unwrap();
     String::from_utf8(output.stdout).unwrap().lines().filter(|line| line.contains(": skp")).count()
 }

@@ -78,7 +78,7 @@ impl Daemon {
         let options = Options {
             pod_cidrs: vec!["10.99.0.0/28".parse().unwrap(), "fd00:99::/64".parse().unwrap()],
             node_ips: vec![NODE_IP.parse().unwrap()],
-            link: Some("uplink".to_owned()),
+            interface: Some("uplink".to_owned()),
             lease_file: place.state_dir.join("cni/leases.json"),
             mtu: None,
             mtu_overhead: 0,

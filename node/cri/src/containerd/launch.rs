@@ -83,7 +83,7 @@ impl Launch {
     }
 
     pub(super) fn config_is_current(&self) -> bool {
-        fs::read_to_string(self.dir.join("config.toml")).is_ok_and(|held| held == self.settings)
+        fs::read_to_string(self.dir.join("config.toml")).is_ok_and(|it| it == self.settings)
             && fs::read_to_string(self.dir.join(ENVIRONMENT_FILE)).unwrap_or_default() == self.environment()
     }
 

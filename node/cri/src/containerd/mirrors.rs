@@ -22,8 +22,8 @@ pub(super) fn write(dir: &Path, mirrors: &[(String, String)]) -> io::Result<()> 
         let entry = entry?;
         let (registry, file) = (entry.file_name().to_string_lossy().into_owned(), entry.path().join("hosts.toml"));
         match fs::read_to_string(&file) {
-            Ok(held) if files.get(&*registry) == Some(&held) => drop(files.remove(&*registry)),
-            Ok(held) if held.starts_with(MARK) => fs::remove_file(file)?,
+            Ok(current) if files.get(&*registry) == Some(&current) => drop(files.remove(&*registry)),
+            Ok(current) if current.starts_with(MARK) => fs::remove_file(file)?,
             _ => {}
         }
     }

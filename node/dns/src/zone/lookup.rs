@@ -88,7 +88,7 @@ impl Zone {
         match self.own_labels(&lower).filter(|_| self.domain.zone_of(name)).as_deref() {
             Some([_, _, "svc"]) => true,
             Some([.., service, namespace, "svc"]) => {
-                self.namespaces.get(*namespace).is_some_and(|held| held.services.contains_key(*service))
+                self.namespaces.get(*namespace).is_some_and(|namespace| namespace.services.contains_key(*service))
             }
             _ => false,
         }
@@ -130,7 +130,7 @@ impl Zone {
                 }
             }
             [rest @ .., namespace, "svc"] => match self.namespaces.get(*namespace) {
-                Some(held) => self.find_service(name, held, namespace, rest, kind),
+                Some(objects) => self.find_service(name, objects, namespace, rest, kind),
                 None => Found::NoName,
             },
             _ => Found::NoName,
@@ -149,14 +149,21 @@ impl Zone {
     }
 
     /// `labels` are those before the namespace.
-    fn find_service(&self, name: &Name, held: &Namespace, namespace: &str, labels: &[&str], kind: RecordType) -> Found {
+    fn find_service(
+        &self,
+        name: &Name,
+        objects: &Namespace,
+        namespace: &str,
+        labels: &[&str],
+        kind: RecordType,
+    ) -> Found {
         let Some((service, below)) = labels.split_last() else {
-            return if held.services.is_empty() { Found::NoName } else { Found::Answer(Answer::default()) };
+            return if objects.services.is_empty() { Found::NoName } else { Found::Answer(Answer::default()) };
         };
-        let (Some(records), Some(selector)) = (held.services.get(*service), Selector::of(below)) else {
+        let (Some(records), Some(selector)) = (objects.services.get(*service), Selector::of(below)) else {
             return Found::NoName;
         };
-        let slices = || held.slices.get(*service).into_iter().flatten().map(|(_, slice)| &**slice);
+        let slices = || objects.slices.get(*service).into_iter().flatten().map(|(_, slice)| &**slice);
         let (selected, of_endpoints) = match &**records {
             Records::ExternalName(target) if below.is_empty() => return alias(name, target, kind),
             Records::ExternalName(_) => return Found::NoName,
@@ -200,8 +207,8 @@ impl Zone {
         let owners: BTreeSet<_> = self.owners.get(&address)?.iter().take(DNS_RECORDS_MAX).collect();
         let mut unsearched = DNS_ENDPOINTS_MAX;
         let names = owners.into_iter().flat_map(|owner| {
-            let held = self.namespaces.get(owner.namespace.as_str());
-            let slices = held.and_then(|held| held.slices.get(owner.name.as_str())).into_iter().flatten();
+            let objects = self.namespaces.get(owner.namespace.as_str());
+            let slices = objects.and_then(|it| it.slices.get(owner.name.as_str())).into_iter().flatten();
             let endpoints =
                 slices.flat_map(|(_, slice)| &slice.endpoints).take(unsearched).inspect(|_| unsearched -= 1);
             let own = endpoints.filter(|endpoint| endpoint.address == address).take(DNS_RECORDS_MAX);

@@ -97,8 +97,8 @@ impl Usage {
 
     fn release(&mut self, namespace: &str, bytes: usize) {
         self.total -= bytes;
-        let held = self.by_namespace.remove_entry(namespace);
-        self.by_namespace.extend(held.map(|(name, used)| (name, used - bytes)).filter(|(_, used)| *used > 0));
+        let current = self.by_namespace.remove_entry(namespace);
+        self.by_namespace.extend(current.map(|(name, used)| (name, used - bytes)).filter(|(_, used)| *used > 0));
     }
 }
 
@@ -248,14 +248,14 @@ impl Store {
     }
 
     pub(super) fn save_summary(&self, is_online: bool) {
-        let held = || self.entries.iter().filter(|(_, entry)| entry.bytes > 0);
-        let count = |kind| held().filter(|(key, _)| key.kind == kind).count();
+        let current = || self.entries.iter().filter(|(_, entry)| entry.bytes > 0);
+        let count = |kind| current().filter(|(key, _)| key.kind == kind).count();
         let is_refused = |key| self.entries.get(key).is_some_and(|entry| entry.generation > 0 && entry.bytes == 0);
-        let incomplete = self.pods.values().filter(|held| held.is_incomplete || held.keys.keys().any(is_refused));
-        let incomplete: BTreeSet<String> = incomplete.map(|held| PodKey::of(&held.pod).to_string()).collect();
+        let incomplete = self.pods.values().filter(|it| it.is_incomplete || it.keys.keys().any(is_refused));
+        let incomplete: BTreeSet<String> = incomplete.map(|it| PodKey::of(&it.pod).to_string()).collect();
         let summary = CacheSummary {
             is_online,
-            confirmed_at: held().filter_map(|(_, entry)| entry.stale_since).fold(self.contacted_at, Ord::min),
+            confirmed_at: current().filter_map(|(_, entry)| entry.stale_since).fold(self.contacted_at, Ord::min),
             pods: self.pods.values().filter(|tracked| tracked.is_prepared).count(),
             secrets: count(Kind::Secret),
             config_maps: count(Kind::ConfigMap),

@@ -50,7 +50,10 @@ pub(crate) type ContainerResources = BTreeMap<String, ResourceRequirements>;
 pub(crate) fn resources_of(spec: &PodSpec) -> ContainerResources {
     let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
     let own = spec.resources.clone().map(|own| (POD_LEVEL.to_owned(), own));
-    containers.map(|held| (held.name.clone(), held.resources.clone().unwrap_or_default())).chain(own).collect()
+    containers
+        .map(|container| (container.name.clone(), container.resources.clone().unwrap_or_default()))
+        .chain(own)
+        .collect()
 }
 
 /// A container's effective resources: a missing limit is inherited from the pod.
@@ -83,8 +86,9 @@ pub(crate) fn set_resources(spec: &mut PodSpec, resources: &ContainerResources) 
 
 /// Whether the amounts of a resource differ, however they are written.
 pub(crate) fn differs(a: &ResourceRequirements, b: &ResourceRequirements, name: &str) -> bool {
-    let amounts =
-        |held: &ResourceRequirements| [&held.requests, &held.limits].map(|list| amount(list, name).unwrap_or(0));
+    let amounts = |resources: &ResourceRequirements| {
+        [&resources.requests, &resources.limits].map(|list| amount(list, name).unwrap_or(0))
+    };
     amounts(a) != amounts(b)
 }
 
@@ -95,8 +99,8 @@ fn amount(list: &List, name: &str) -> Option<i64> {
     if name == "cpu" { quantity::milli(quantity) } else { quantity::whole(quantity) }
 }
 
-fn limit(held: &ResourceRequirements, name: &str) -> Option<i64> {
-    amount(&held.limits, name).filter(|value| *value > 0)
+fn limit(resources: &ResourceRequirements, name: &str) -> Option<i64> {
+    amount(&resources.limits, name).filter(|value| *value > 0)
 }
 
 /// The memory limit in bytes; 0 if there is none.
@@ -105,8 +109,8 @@ pub(crate) fn memory_limit(spec: &PodSpec, container: &Container) -> i64 {
 }
 
 /// The request, which defaults to the limit.
-fn request(held: &ResourceRequirements, name: &str) -> Option<i64> {
-    amount(&held.requests, name).or_else(|| limit(held, name))
+fn request(resources: &ResourceRequirements, name: &str) -> Option<i64> {
+    amount(&resources.requests, name).or_else(|| limit(resources, name))
 }
 
 /// The pod's own requests and limits, if it has any.
@@ -117,9 +121,9 @@ fn pod_level(spec: &PodSpec) -> Option<&ResourceRequirements> {
 /// The pod's quality of service class.
 pub(crate) fn qos_class(spec: &PodSpec) -> &'static str {
     let all = pod_level(spec).map_or_else(|| resources_of(spec).into_values().collect(), |own| vec![own.clone()]);
-    let asks = |held: &ResourceRequirements| RESIZABLE.iter().any(|name| request(held, name) > Some(0));
-    let exact = |held: &ResourceRequirements| {
-        RESIZABLE.iter().all(|name| limit(held, name).is_some_and(|limit| Some(limit) == request(held, name)))
+    let asks = |resources: &ResourceRequirements| RESIZABLE.iter().any(|name| request(resources, name) > Some(0));
+    let exact = |resources: &ResourceRequirements| {
+        RESIZABLE.iter().all(|name| limit(resources, name).is_some_and(|limit| Some(limit) == request(resources, name)))
     };
     if !all.iter().any(asks) {
         "BestEffort"
@@ -320,7 +324,7 @@ mod tests {
     fn a_sandbox_gets_the_limits_that_there_are_and_the_overhead_apart() {
         let mut spec = spec(&[json!({"limits": {"memory": "1Ki"}}), json!({})]);
         spec.overhead = skep_codec::from_value(json!({"cpu": "250m", "memory": "100"})).unwrap();
-        let limits = |held: v1::LinuxContainerResources| (held.cpu_quota, held.memory_limit_in_bytes);
+        let limits = |it: v1::LinuxContainerResources| (it.cpu_quota, it.memory_limit_in_bytes);
         assert_eq!([sandbox_resources(&spec), sandbox_overhead(&spec)].map(limits), [(0, 1024), (25_000, 100)]);
     }
 
@@ -355,7 +359,7 @@ mod tests {
         let [first, second] = [0, 1].map(|index| container_resources(&spec, &spec.containers[index], HOST));
         let limits = [&first, &second, &pod_resources(&spec)].map(|made| (made.cpu_quota, made.memory_limit_in_bytes));
         assert_eq!(limits, [(10_000, 500), (100_000, 500), (100_000, 510)]);
-        let pages: Vec<_> = first.hugepage_limits.iter().map(|held| (held.page_size.as_str(), held.limit)).collect();
+        let pages: Vec<_> = first.hugepage_limits.iter().map(|limit| (limit.page_size.as_str(), limit.limit)).collect();
         assert_eq!(pages, [("2MB", 4 << 20), ("1GB", 0)]);
     }
 
@@ -386,8 +390,8 @@ mod tests {
     fn oom_score_is_never_below_what_the_host_allows() {
         let spec = spec(&[json!({"limits": {"cpu": "1", "memory": "100"}})]);
         assert_eq!(container_resources(&spec, &spec.containers[0], HOST).oom_score_adj, -997);
-        let held = Host { oom_score_adj_min: 0, ..HOST };
-        assert_eq!(container_resources(&spec, &spec.containers[0], held).oom_score_adj, 0);
+        let host = Host { oom_score_adj_min: 0, ..HOST };
+        assert_eq!(container_resources(&spec, &spec.containers[0], host).oom_score_adj, 0);
     }
 
     #[test]

@@ -223,9 +223,9 @@ pub(crate) fn container_security(
         _ => (user, String::new()),
     };
     Ok(v1::LinuxContainerSecurityContext {
-        capabilities: own.capabilities.map(|held| v1::Capability {
-            add_capabilities: held.add.unwrap_or_default(),
-            drop_capabilities: held.drop.unwrap_or_default(),
+        capabilities: own.capabilities.map(|it| v1::Capability {
+            add_capabilities: it.add.unwrap_or_default(),
+            drop_capabilities: it.drop.unwrap_or_default(),
             add_ambient_capabilities: Vec::new(),
         }),
         privileged,

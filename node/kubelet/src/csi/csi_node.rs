@@ -23,7 +23,7 @@ pub(crate) async fn write(context: &SharedContext, node_uid: &str) -> Result<(),
     }
     let drivers = registered.iter().map(|(name, driver)| entry(name, driver)).collect();
     let api = Api::<CSINode>::all(context.client.clone());
-    let Some(mut held) = api.get_opt(name).await? else {
+    let Some(mut csi_node) = api.get_opt(name).await? else {
         let owner = OwnerReference {
             api_version: "v1".to_owned(),
             kind: "Node".to_owned(),
@@ -36,11 +36,11 @@ pub(crate) async fn write(context: &SharedContext, node_uid: &str) -> Result<(),
         let node = CSINode { metadata, spec: CSINodeSpec { drivers }, status: None };
         return api.create(&PostParams::default(), &node).await.map(drop);
     };
-    if held.spec.drivers == drivers {
+    if csi_node.spec.drivers == drivers {
         return Ok(());
     }
-    held.spec.drivers = drivers;
-    api.replace(name, &PostParams::default(), &held).await.map(drop)
+    csi_node.spec.drivers = drivers;
+    api.replace(name, &PostParams::default(), &csi_node).await.map(drop)
 }
 
 fn segments(driver: &Registered) -> impl Iterator<Item = (&String, &String)> {

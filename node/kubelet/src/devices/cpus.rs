@@ -53,7 +53,7 @@ impl Cpus {
     }
 
     fn shared(&self) -> Set {
-        let taken: Set = self.assignments.all().values().flatten().flat_map(|held| held.cpus.clone()).collect();
+        let taken: Set = self.assignments.all().values().flatten().flat_map(|it| it.cpus.clone()).collect();
         self.topology.values().flatten().copied().filter(|cpu| !taken.contains(cpu)).collect()
     }
 
@@ -64,7 +64,7 @@ impl Cpus {
 
     /// A container's exclusive CPUs.
     pub(super) fn own(&self, uid: &str, container: &str) -> Option<Set> {
-        self.assignments.of(uid).into_iter().find(|held| held.container == container).map(|held| held.cpus)
+        self.assignments.of(uid).into_iter().find(|it| it.container == container).map(|it| it.cpus)
     }
 
     /// Assigns exclusive CPUs to a pod's containers: to all of them, or to none.
@@ -90,7 +90,7 @@ impl Cpus {
 
     fn change(&self, uid: &str, new: Vec<Assignment>) -> Result<(), String> {
         if self.assignments.has(uid) || !new.is_empty() {
-            self.assignments.change(uid, |held| *held = new)?;
+            self.assignments.change(uid, |it| *it = new)?;
             self.changed.notify_one();
         }
         Ok(())
@@ -109,8 +109,8 @@ pub(crate) async fn reconcile(context: SharedContext) {
     while !cpus.topology.is_empty() {
         let listed = context.cri.list_containers(v1::ListContainersRequest::default()).await;
         let mut containers = listed.map(|listed| listed.containers).unwrap_or_default();
-        containers.retain(|held| held.state() == v1::ContainerState::ContainerRunning);
-        applied.retain(|id, _| containers.iter().any(|held| held.id == *id));
+        containers.retain(|container| container.state() == v1::ContainerState::ContainerRunning);
+        applied.retain(|id, _| containers.iter().any(|container| container.id == *id));
         for v1::Container { id, labels, .. } in containers {
             let Some((uid, name)) = labels.get(LABEL.pod_uid).zip(labels.get(LABEL.container)) else { continue };
             let cpuset = cpus.cpuset(uid, name);

@@ -149,11 +149,11 @@ impl Claims {
     }
 
     pub(crate) fn deregister(&self, socket: &Path) {
-        self.drivers.lock().retain(|held| held.socket != socket);
+        self.drivers.lock().retain(|it| it.socket != socket);
     }
 
     fn driver(&self, name: &str) -> Result<Driver, String> {
-        let found = self.drivers.lock().iter().rfind(|held| held.name == name).map(|held| held.driver.clone());
+        let found = self.drivers.lock().iter().rfind(|it| it.name == name).map(|it| it.driver.clone());
         found.ok_or_else(|| format!("DRA driver {name} is not registered"))
     }
 
@@ -171,8 +171,8 @@ impl Claims {
     pub(super) fn dynamic_resources(&self, pod: &Pod, uid: &str, container: &Container) -> Vec<DynamicResource> {
         let mut mappings = extended_claim(pod).into_iter().flat_map(|made| &made.request_mappings);
         let has_extended = mappings.any(|mapping| mapping.container_name == container.name);
-        let is_used = |held: &&Use| {
-            (has_extended && held.entry == EXTENDED) || named_claims(container).any(|(entry, _)| entry == held.entry)
+        let is_used = |it: &&Use| {
+            (has_extended && it.entry == EXTENDED) || named_claims(container).any(|(entry, _)| entry == it.entry)
         };
         self.uses.of(uid).iter().filter(is_used).map(Use::describe).collect()
     }
@@ -213,8 +213,8 @@ fn devices_of<'a>(
 ) -> impl Iterator<Item = (&'a Use, &'a Device)> {
     // A name may be that of an alternative: `request/alternative`.
     let is_named = move |name: &String| name.split('/').next() == request;
-    let all = uses.iter().filter(move |held| held.entry == entry);
-    all.flat_map(|held| held.devices.iter().map(move |device| (held, device))).filter(move |(_, device)| {
+    let all = uses.iter().filter(move |it| it.entry == entry);
+    all.flat_map(|it| it.devices.iter().map(move |device| (it, device))).filter(move |(_, device)| {
         request.is_none() || device.request_names.is_empty() || device.request_names.iter().any(is_named)
     })
 }
@@ -234,9 +234,8 @@ pub(super) async fn prepare(context: &SharedContext, pod: &Pod, key: &PodKey) ->
     }
     for mut own in uses {
         let _alone = claims.locks.lock(&own.uid).await;
-        let is_former =
-            |held: &Use| (&held.namespace, &held.name) == (&own.namespace, &own.name) && held.uid != own.uid;
-        if let Some(Use { name, uid, .. }) = claims.uses.all().values().flatten().find(|held| is_former(held)) {
+        let is_former = |it: &Use| (&it.namespace, &it.name) == (&own.namespace, &own.name) && it.uid != own.uid;
+        if let Some(Use { name, uid, .. }) = claims.uses.all().values().flatten().find(|it| is_former(it)) {
             return Err(format!(
                 "old ResourceClaim with same name {name} and different UID {uid} still exists (previous pod force-deleted?!)"
             ));
@@ -244,7 +243,7 @@ pub(super) async fn prepare(context: &SharedContext, pod: &Pod, key: &PodKey) ->
         let drivers: Vec<Driver> = own.drivers.iter().map(|name| claims.driver(name)).collect::<Result<_, _>>()?;
         let record = |own: &Use| {
             claims.uses.change(&key.uid, |uses| {
-                uses.retain(|held| held.entry != own.entry);
+                uses.retain(|it| it.entry != own.entry);
                 uses.push(own.clone());
             })
         };
@@ -297,7 +296,7 @@ pub(super) async fn unprepare(context: &SharedContext, pod_uid: &str) -> Result<
     let claims = &context.devices.claims;
     for own in claims.uses.of(pod_uid) {
         let _alone = claims.locks.lock(&own.uid).await;
-        let is_last = claims.uses.all().values().flatten().filter(|held| held.uid == own.uid).count() == 1;
+        let is_last = claims.uses.all().values().flatten().filter(|it| it.uid == own.uid).count() == 1;
         for name in own.drivers.iter().filter(|_| is_last) {
             let answer = claims.driver(name)?.unprepare(own.request()).await;
             let done = answer.map_err(|error| format!("NodeUnprepareResources: {error}"))?.claims.remove(&own.uid);
@@ -306,7 +305,7 @@ pub(super) async fn unprepare(context: &SharedContext, pod_uid: &str) -> Result<
                 return Err(format!("NodeUnprepareResources failed for ResourceClaim {}: {}", own.name, done.error));
             }
         }
-        claims.uses.change(pod_uid, |uses| uses.retain(|held| held.entry != own.entry))?;
+        claims.uses.change(pod_uid, |uses| uses.retain(|it| it.entry != own.entry))?;
     }
     Ok(())
 }
@@ -324,7 +323,7 @@ pub(crate) struct Slices {
 impl Slices {
     pub(crate) async fn withdraw(&mut self, context: &SharedContext) {
         let now = Instant::now();
-        self.seen.extend(context.devices.claims.drivers.lock().iter().map(|held| (held.name.clone(), now)));
+        self.seen.extend(context.devices.claims.drivers.lock().iter().map(|it| (it.name.clone(), now)));
         if !self.is_swept {
             let others: String = self.seen.keys().map(|name| format!(",spec.driver!={name}")).collect();
             self.is_swept = delete_slices(context, &others).await;

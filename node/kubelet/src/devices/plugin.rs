@@ -94,8 +94,8 @@ impl Plugins {
     fn change(&self, change: impl FnOnce(&mut BTreeMap<String, Resource>)) {
         let mut resources = self.resources.lock();
         change(&mut resources);
-        let known = resources.iter().filter(|(_, held)| held.plugin.is_ok() || !held.devices.is_empty());
-        let known: BTreeMap<_, _> = known.map(|(name, held)| (name, &held.devices)).collect();
+        let known = resources.iter().filter(|(_, it)| it.plugin.is_ok() || !it.devices.is_empty());
+        let known: BTreeMap<_, _> = known.map(|(name, it)| (name, &it.devices)).collect();
         if let Err(error) = state_file::write(&self.file, &known) {
             tracing::warn!(%error, file = %self.file.display(), "failed to checkpoint the device list");
         }
@@ -105,22 +105,20 @@ impl Plugins {
 
     /// The node's capacity and allocatable amounts: all devices, and the healthy ones.
     pub(crate) fn amounts(&self) -> [BTreeMap<String, Quantity>; 2] {
-        let is_over = |held: &Resource| held.plugin.as_ref().is_err_and(|since| since.elapsed() >= CAPACITY_KEPT);
-        if self.resources.lock().values().any(|held| is_over(held) && !held.devices.is_empty()) {
-            self.change(|all| all.values_mut().filter(|held| is_over(held)).for_each(|held| held.devices.clear()));
+        let is_over = |it: &Resource| it.plugin.as_ref().is_err_and(|since| since.elapsed() >= CAPACITY_KEPT);
+        if self.resources.lock().values().any(|it| is_over(it) && !it.devices.is_empty()) {
+            self.change(|all| all.values_mut().filter(|it| is_over(it)).for_each(|it| it.devices.clear()));
         }
         let resources = self.resources.lock();
-        let counts: [fn(&Resource) -> usize; 2] = [|held| held.devices.len(), |held| held.healthy().count()];
-        counts.map(|count| {
-            resources.iter().map(|(name, held)| (name.clone(), Quantity(count(held).to_string()))).collect()
-        })
+        let counts: [fn(&Resource) -> usize; 2] = [|resource| resource.devices.len(), |it| it.healthy().count()];
+        counts.map(|count| resources.iter().map(|(name, it)| (name.clone(), Quantity(count(it).to_string()))).collect())
     }
 
     /// All healthy devices, for the pod resources API.
     pub(super) fn allocatable_devices(&self) -> Vec<ContainerDevices> {
         let resources = self.resources.lock();
-        let all = resources.iter().flat_map(|(name, held)| held.healthy().map(move |id| (name, held, id)));
-        all.flat_map(|(name, held, id)| describe(name, Some(held), id)).collect()
+        let all = resources.iter().flat_map(|(name, it)| it.healthy().map(move |id| (name, it, id)));
+        all.flat_map(|(name, it, id)| describe(name, Some(it), id)).collect()
     }
 
     /// Admits a pod if there are enough healthy devices for it and the other pods. A running pod is
@@ -135,7 +133,7 @@ impl Plugins {
         }
         let (resources, needs) = (self.resources.lock(), allocate::needs(pod));
         for (name, requested) in needs.iter().filter(|_| !is_running) {
-            let Some(resource) = resources.get(name).filter(|held| held.plugin.is_ok()) else { continue };
+            let Some(resource) = resources.get(name).filter(|resource| resource.plugin.is_ok()) else { continue };
             let used: usize =
                 admitted.values().filter_map(|other| other.get(name).copied()).fold(0, usize::saturating_add);
             let available = resource.healthy().count().saturating_sub(used);
@@ -151,12 +149,12 @@ impl Plugins {
     }
 
     /// Frees a pod's admission for other pods. They wait until it has released its devices.
-    pub(crate) fn dismiss(&self, uid: &str) {
+    pub(crate) fn release_admission(&self, uid: &str) {
         self.admitted.lock().remove(uid);
     }
 
     pub(super) fn release(&self, uid: &str) -> Result<(), String> {
-        self.dismiss(uid);
+        self.release_admission(uid);
         self.assignments.change(uid, Vec::clear)
     }
 }
@@ -165,7 +163,7 @@ impl Plugins {
 fn describe(name: &str, resource: Option<&Resource>, id: &str) -> Vec<ContainerDevices> {
     let entry =
         |topology| ContainerDevices { resource_name: name.to_owned(), device_ids: vec![id.to_owned()], topology };
-    match resource.and_then(|held| held.topology.get(id)).filter(|topology| !topology.nodes.is_empty()) {
+    match resource.and_then(|it| it.topology.get(id)).filter(|topology| !topology.nodes.is_empty()) {
         Some(topology) => topology.nodes.iter().map(|node| entry(Some(TopologyInfo { nodes: vec![*node] }))).collect(),
         None => vec![entry(None)],
     }

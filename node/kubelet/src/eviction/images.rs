@@ -55,7 +55,7 @@ impl Images {
     async fn unused(&mut self, context: &Context) -> Result<Vec<v1::Image>, skep_cri::Error> {
         let images = context.cri.list_images(v1::ListImagesRequest::default()).await?.images;
         let containers = context.cri.list_containers(v1::ListContainersRequest::default()).await?.containers;
-        let used = containers.into_iter().flat_map(|held| [held.image_ref, held.image_id]).collect();
+        let used = containers.into_iter().flat_map(|container| [container.image_ref, container.image_id]).collect();
         Ok(self.sort(images, &used, &context.options.eviction.kept_images, Timestamp::now()))
     }
 

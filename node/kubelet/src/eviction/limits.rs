@@ -25,12 +25,12 @@ pub(super) fn has_limits(pod: &Pod) -> bool {
 }
 
 /// Upstream's eviction signal and message if the pod exceeds a limit.
-pub(super) fn excess(pod: &Pod, held: &OnDisk) -> Option<(&'static str, String)> {
+pub(super) fn excess(pod: &Pod, usage: &OnDisk) -> Option<(&'static str, String)> {
     let is_over = |used: Option<&u64>, limit: &Quantity| {
         let limit = quantity::whole(limit).and_then(|limit| u64::try_from(limit).ok());
         used.zip(limit).is_some_and(|(used, limit)| *used > limit)
     };
-    if let Some((name, limit)) = empty_dirs(pod).find(|(name, limit)| is_over(held.volumes.get(*name), limit)) {
+    if let Some((name, limit)) = empty_dirs(pod).find(|(name, limit)| is_over(usage.volumes.get(*name), limit)) {
         return Some((
             "emptydirfs.limit",
             format!("Usage of EmptyDir volume {name:?} exceeds the limit \"{}\". ", limit.0),
@@ -41,13 +41,13 @@ pub(super) fn excess(pod: &Pod, held: &OnDisk) -> Option<(&'static str, String)>
     if limits.len() == pod.spec.as_ref().map_or(0, |spec| spec.containers.len()) {
         let sum: i64 = limits.iter().filter_map(|(_, limit)| quantity::whole(limit)).fold(0, i64::saturating_add);
         let sum = u64::try_from(sum).unwrap_or(0);
-        if sum > 0 && held.pod > sum {
+        if sum > 0 && usage.pod > sum {
             let sum = quantity::binary(sum);
             let message = format!("Pod ephemeral local storage usage exceeds the total limit of containers {sum}. ");
             return Some(("ephemeralpodfs.limit", message));
         }
     }
-    let (name, limit) = limits.into_iter().find(|(name, limit)| is_over(held.containers.get(*name), limit))?;
+    let (name, limit) = limits.into_iter().find(|(name, limit)| is_over(usage.containers.get(*name), limit))?;
     let message = format!("Container {name} exceeded its local ephemeral storage limit \"{}\". ", limit.0);
     Some(("ephemeralcontainerfs.limit", message))
 }
@@ -64,7 +64,9 @@ fn empty_dirs(pod: &Pod) -> impl Iterator<Item = (&str, &Quantity)> {
 
 fn container_limits(pod: &Pod) -> impl Iterator<Item = (&str, &Quantity)> {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-    containers.filter_map(|held| Some((held.name.as_str(), held.resources.as_ref()?.limits.as_ref()?.get(STORAGE)?)))
+    containers.filter_map(|container| {
+        Some((container.name.as_str(), container.resources.as_ref()?.limits.as_ref()?.get(STORAGE)?))
+    })
 }
 
 #[cfg(test)]
@@ -84,21 +86,21 @@ mod tests {
             let containers = json!([container("a", limit("2Ki")), container("b", second)]);
             from_value(json!({"spec": {"containers": containers, "volumes": volumes}})).unwrap()
         };
-        let held = |pod, a, v| OnDisk {
+        let usage = |pod, a, v| OnDisk {
             pod,
             containers: BTreeMap::from([("a".to_owned(), a)]),
             volumes: BTreeMap::from([("v".to_owned(), v), ("memory".to_owned(), 99)]),
         };
         let both = pod(limit("1Ki"));
         assert!(has_limits(&both));
-        assert_eq!(excess(&both, &held(3072, 2048, 1024)), None);
+        assert_eq!(excess(&both, &usage(3072, 2048, 1024)), None);
         let text = "Usage of EmptyDir volume \"v\" exceeds the limit \"1Ki\". ";
-        assert_eq!(excess(&both, &held(0, 0, 1025)).unwrap(), ("emptydirfs.limit", text.to_owned()));
+        assert_eq!(excess(&both, &usage(0, 0, 1025)).unwrap(), ("emptydirfs.limit", text.to_owned()));
         let text = "Pod ephemeral local storage usage exceeds the total limit of containers 3Ki. ";
-        assert_eq!(excess(&both, &held(3073, 0, 0)).unwrap(), ("ephemeralpodfs.limit", text.to_owned()));
+        assert_eq!(excess(&both, &usage(3073, 0, 0)).unwrap(), ("ephemeralpodfs.limit", text.to_owned()));
         let one = pod(json!({}));
-        assert_eq!(excess(&one, &held(9999, 0, 0)), None, "the other container may have as much as there is");
+        assert_eq!(excess(&one, &usage(9999, 0, 0)), None, "the other container may have as much as there is");
         let text = "Container a exceeded its local ephemeral storage limit \"2Ki\". ";
-        assert_eq!(excess(&one, &held(9999, 2049, 0)).unwrap(), ("ephemeralcontainerfs.limit", text.to_owned()));
+        assert_eq!(excess(&one, &usage(9999, 2049, 0)).unwrap(), ("ephemeralcontainerfs.limit", text.to_owned()));
     }
 }

@@ -29,10 +29,10 @@ pub(super) struct Candidate {
 /// The pod that is evicted first: one that uses more than it has requested, of the lowest priority,
 /// with the greatest excess. `None` if there are only critical pods.
 pub(super) fn first(candidates: Vec<Candidate>) -> Option<Candidate> {
-    let priority = |held: &Candidate| held.pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
-    candidates.into_iter().filter(|held| priority(held) < CRITICAL).min_by_key(|held| {
-        let excess = i128::from(held.share.used) - i128::from(held.share.requested);
-        (excess <= 0, priority(held), Reverse(excess))
+    let priority = |it: &Candidate| it.pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
+    candidates.into_iter().filter(|candidate| priority(candidate) < CRITICAL).min_by_key(|candidate| {
+        let excess = i128::from(candidate.share.used) - i128::from(candidate.share.requested);
+        (excess <= 0, priority(candidate), Reverse(excess))
     })
 }
 
@@ -82,7 +82,7 @@ mod tests {
         let mut order = Vec::new();
         while let Some(next) = first(pods.iter().map(|(name, p, u, r)| candidate(name, *p, *u, *r)).collect()) {
             let name = next.pod.metadata.name.clone().unwrap();
-            pods.retain(|(held, ..)| *held != name);
+            pods.retain(|(it, ..)| *it != name);
             order.push(name);
         }
         assert_eq!(order, ["large", "small", "important", "within"], "a critical pod stays");

@@ -79,13 +79,13 @@ impl Manager {
 
     async fn check(&mut self) -> Result<(), skep_cri::Error> {
         let now = Instant::now();
-        let mut held = readings(&self.context.options.root_dir);
+        let mut current = readings(&self.context.options.root_dir);
         let of_pods = cgroup_memory(&self.context.cgroups, &self.context.options.pods_cgroup());
-        held.extend(of_pods.map(|reading| (Signal::AllocatableMemoryAvailable, reading)));
-        self.watch(&held, now);
-        self.collect_images(&held, now).await?;
+        current.extend(of_pods.map(|reading| (Signal::AllocatableMemoryAvailable, reading)));
+        self.watch(&current, now);
+        self.collect_images(&current, now).await?;
         self.check_limits().await?;
-        let Some((threshold, available)) = self.due(&held, now) else { return Ok(()) };
+        let Some((threshold, available)) = self.due(&current, now) else { return Ok(()) };
         if threshold.signal.resource() == Resource::Disk && self.images.free(&self.context, u64::MAX).await? > 0 {
             // The next check shows whether that was enough.
             return Ok(());
@@ -173,12 +173,12 @@ impl Manager {
             return Ok(());
         }
         for usage in stats::usages(&self.context, limited, true).await? {
-            let held = limits::OnDisk {
+            let on_disk = limits::OnDisk {
                 pod: usage.disk,
-                containers: usage.containers.iter().map(|held| (held.name.clone(), held.disk)).collect(),
+                containers: usage.containers.iter().map(|container| (container.name.clone(), container.disk)).collect(),
                 volumes: usage.volumes.iter().cloned().collect(),
             };
-            if let Some((signal, message)) = limits::excess(&usage.pod, &held) {
+            if let Some((signal, message)) = limits::excess(&usage.pod, &on_disk) {
                 stats::count_eviction(signal);
                 self.pods.evict(&usage.pod, Eviction { reason: "Evicted", message, grace_s: 0 });
             }
@@ -210,19 +210,21 @@ impl Manager {
 fn candidate(usage: PodUsage, signal: Signal) -> Candidate {
     let spec = usage.pod.spec.clone().unwrap_or_default();
     let requested = |name: &str, resource: &str| {
-        let container = spec.containers.iter().find(|held| held.name == name);
-        let request = container.and_then(|held| held.resources.as_ref()?.requests.as_ref()?.get(resource));
+        let container = spec.containers.iter().find(|container| container.name == name);
+        let request = container.and_then(|it| it.resources.as_ref()?.requests.as_ref()?.get(resource));
         request.and_then(quantity::whole).and_then(|bytes| u64::try_from(bytes).ok()).unwrap_or(0)
     };
-    let containers = usage.containers.iter().map(|held| {
+    let containers = usage.containers.iter().map(|container| {
         let share = match signal {
             Signal::MemoryAvailable | Signal::AllocatableMemoryAvailable => {
-                Share { used: held.memory, requested: requested(&held.name, "memory") }
+                Share { used: container.memory, requested: requested(&container.name, "memory") }
             }
-            Signal::DiskAvailable => Share { used: held.disk, requested: requested(&held.name, "ephemeral-storage") },
+            Signal::DiskAvailable => {
+                Share { used: container.disk, requested: requested(&container.name, "ephemeral-storage") }
+            }
             Signal::InodesFree | Signal::PidAvailable => Share::default(),
         };
-        (held.name.clone(), share)
+        (container.name.clone(), share)
     });
     let containers: Vec<_> = containers.collect();
     let share = match signal {

@@ -222,9 +222,9 @@ pub(crate) struct Pressures(Mutex<BTreeMap<Resource, Instant>>);
 impl Pressures {
     /// Records the thresholds met now, and forgets those last met before `transition`.
     pub(super) fn update(&self, met: impl Iterator<Item = Resource>, now: Instant, transition: Duration) {
-        let mut held = self.0.lock();
-        held.extend(met.map(|resource| (resource, now)));
-        held.retain(|_, at| now.duration_since(*at) < transition || *at == now);
+        let mut guard = self.0.lock();
+        guard.extend(met.map(|resource| (resource, now)));
+        guard.retain(|_, at| now.duration_since(*at) < transition || *at == now);
     }
 
     /// Whether a resource is under pressure.

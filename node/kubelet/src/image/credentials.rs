@@ -155,7 +155,8 @@ pub(super) fn credential(server: &str, entry: &RawValue) -> Result<Credential, S
 /// The credentials that match an image: exact hosts before wildcards, and longer paths first.
 pub(super) fn matching(credentials: &[Credential], image: &str) -> Vec<Credential> {
     let repository = repository(image);
-    let mut fitting: Vec<_> = credentials.iter().filter(|held| held.pattern.fits(&repository)).cloned().collect();
+    let mut fitting: Vec<_> =
+        credentials.iter().filter(|credential| credential.pattern.fits(&repository)).cloned().collect();
     fitting.sort_by(|a, b| b.pattern.cmp(&a.pattern));
     fitting.truncate(PULL_CREDENTIALS_MAX);
     fitting

@@ -119,9 +119,9 @@ impl Providers {
         let registry = split(image).0.to_owned();
         let keys = [image.to_owned(), registry, String::new()];
         {
-            let mut held = self.answers.lock();
-            held.retain(|answer| answer.until > Instant::now());
-            let known = held.iter().find(|answer| answer.plugin == plugin.name && keys.contains(&answer.key));
+            let mut cached = self.answers.lock();
+            cached.retain(|answer| answer.until > Instant::now());
+            let known = cached.iter().find(|answer| answer.plugin == plugin.name && keys.contains(&answer.key));
             if let Some(answer) = known {
                 return Ok(answer.credentials.clone());
             }

@@ -27,19 +27,19 @@ impl LogLinks {
     /// is logged, and retried at the next call.
     pub(crate) async fn sync(&mut self, options: &Options, key: &PodKey, runtime: &Runtime) {
         // The newest comes last, and wins if truncated names are equal.
-        let started = runtime.containers.iter().rev().filter(|held| held.state != State::Created);
+        let started = runtime.containers.iter().rev().filter(|container| container.state != State::Created);
         let pod_dir = Path::new(LOGS_DIR).join("pods").join(format!("{}_{}_{}", key.namespace, key.name, key.uid));
         let wanted: BTreeMap<String, PathBuf> = started
-            .map(|held| {
-                let name = link_name(&key.name, &key.namespace, &held.name, &held.id);
-                (name, pod_dir.join(&held.name).join(format!("{}{SUFFIX}", held.attempt)))
+            .map(|it| {
+                let name = link_name(&key.name, &key.namespace, &it.name, &it.id);
+                (name, pod_dir.join(&it.name).join(format!("{}{SUFFIX}", it.attempt)))
             })
             .collect();
         if wanted == self.0 {
             return;
         }
-        let (dir, held) = (options.log_links_dir(), self.0.clone());
-        let applied = tokio::task::spawn_blocking(move || apply(&dir, &held, &wanted).map(|()| wanted)).await;
+        let (dir, current) = (options.log_links_dir(), self.0.clone());
+        let applied = tokio::task::spawn_blocking(move || apply(&dir, &current, &wanted).map(|()| wanted)).await;
         match applied.unwrap_or_else(|error| Err(error.into())) {
             Ok(wanted) => self.0 = wanted,
             Err(error) => tracing::warn!(pod = %key, %error, "failed to link container logs; log shippers miss them"),
@@ -52,9 +52,9 @@ pub(super) async fn remove_orphans(context: &Context) -> Result<(), skep_cri::Er
     // Listed before the containers, so that no link is newer than that list.
     let links: Vec<_> = fs::read_dir(context.options.log_links_dir()).into_iter().flatten().flatten().collect();
     let containers = context.cri.list_containers(v1::ListContainersRequest::default()).await?.containers;
-    let name = |held: &v1::Container| {
-        let label = |name: &str| held.labels.get(name);
-        Some(link_name(label(LABEL.pod_name)?, label(LABEL.pod_namespace)?, label(LABEL.container)?, &held.id))
+    let name = |it: &v1::Container| {
+        let label = |name: &str| it.labels.get(name);
+        Some(link_name(label(LABEL.pod_name)?, label(LABEL.pod_namespace)?, label(LABEL.container)?, &it.id))
     };
     let names: BTreeSet<String> = containers.iter().filter_map(name).collect();
     for link in links.iter().filter(|link| link.file_type().is_ok_and(|kind| kind.is_symlink())) {
@@ -73,8 +73,8 @@ fn link_name(pod: &str, namespace: &str, container: &str, id: &str) -> String {
 }
 
 /// Leaves correct links untouched, because a shipper would read their logs again.
-fn apply(dir: &Path, held: &BTreeMap<String, PathBuf>, wanted: &BTreeMap<String, PathBuf>) -> io::Result<()> {
-    for (name, target) in held.iter().filter(|(name, _)| !wanted.contains_key(*name)) {
+fn apply(dir: &Path, current: &BTreeMap<String, PathBuf>, wanted: &BTreeMap<String, PathBuf>) -> io::Result<()> {
+    for (name, target) in current.iter().filter(|(name, _)| !wanted.contains_key(*name)) {
         // Another pod may have the same truncated name.
         if fs::read_link(dir.join(name)).is_ok_and(|found| found == *target) {
             fs::remove_file(dir.join(name))?;

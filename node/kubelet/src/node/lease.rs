@@ -20,16 +20,16 @@ const RETRY_MAX: Duration = Duration::from_secs(7);
 /// Renews the Lease until `stop`. The Node with `node_uid` owns it.
 pub(crate) async fn run(context: SharedContext, node_uid: watch::Receiver<String>, stop: CancellationToken) {
     let api = Api::<Lease>::namespaced(context.client.clone(), NAMESPACE);
-    let mut held: Option<Lease> = None;
+    let mut current: Option<Lease> = None;
     let mut retry = RETRY_MIN;
     loop {
         let uid = node_uid.borrow().clone();
-        let renewed = renew(&api, &context.options.node_name, &uid, held.take()).await;
+        let renewed = renew(&api, &context.options.node_name, &uid, current.take()).await;
         let is_refused = matches!(&renewed, Err(kube::Error::Api(status)) if status.code < 500);
         context.cache.set_online(renewed.is_ok() || is_refused);
         let wait = match renewed {
             Ok(lease) => {
-                held = Some(lease);
+                current = Some(lease);
                 retry = RETRY_MIN;
                 RENEW
             }
@@ -46,8 +46,8 @@ pub(crate) async fn run(context: SharedContext, node_uid: watch::Receiver<String
     }
 }
 
-async fn renew(api: &Api<Lease>, node: &str, node_uid: &str, held: Option<Lease>) -> Result<Lease, kube::Error> {
-    let held = match held {
+async fn renew(api: &Api<Lease>, node: &str, node_uid: &str, current: Option<Lease>) -> Result<Lease, kube::Error> {
+    let current = match current {
         Some(lease) => Some(lease),
         None => api.get_opt(node).await?,
     };
@@ -59,7 +59,7 @@ async fn renew(api: &Api<Lease>, node: &str, node_uid: &str, held: Option<Lease>
         uid: node_uid.to_owned(),
         ..OwnerReference::default()
     };
-    let Some(mut lease) = held else {
+    let Some(mut lease) = current else {
         let lease = Lease {
             metadata: ObjectMeta {
                 name: Some(node.to_owned()),

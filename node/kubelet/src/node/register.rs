@@ -104,24 +104,24 @@ fn node(options: &Options, machine: &MachineInfo) -> Node {
 }
 
 /// Updates the labels of an existing Node, and keeps everything else that others have set.
-async fn adopt(api: &Api<Node>, held: Node, options: &Options, machine: &MachineInfo) -> Result<Node, kube::Error> {
+async fn adopt(api: &Api<Node>, current: Node, options: &Options, machine: &MachineInfo) -> Result<Node, kube::Error> {
     let wanted = labels(options, machine);
-    let own = held.metadata.labels.clone().unwrap_or_default();
+    let own = current.metadata.labels.clone().unwrap_or_default();
     let mut patch = json!({});
     if wanted.iter().any(|(key, value)| own.get(key) != Some(value)) {
         patch["metadata"] = json!({"labels": wanted});
     }
     for (key, value) in annotations(options).into_iter().flatten() {
-        if held.metadata.annotations.as_ref().and_then(|held| held.get(&key)) != Some(&value) {
+        if current.metadata.annotations.as_ref().and_then(|it| it.get(&key)) != Some(&value) {
             patch["metadata"]["annotations"][key] = value.into();
         }
     }
-    let has_cidr = held.spec.as_ref().is_some_and(|spec| spec.pod_cidr.is_some());
+    let has_cidr = current.spec.as_ref().is_some_and(|spec| spec.pod_cidr.is_some());
     if !has_cidr && !options.pod_cidrs.is_empty() {
         patch["spec"] = json!({"podCIDR": options.pod_cidrs.first(), "podCIDRs": options.pod_cidrs});
     }
     if patch == json!({}) {
-        return Ok(held);
+        return Ok(current);
     }
     api.patch(&options.node_name, &PatchParams::default(), &Patch::Merge(patch)).await
 }

@@ -189,7 +189,7 @@ impl StatusReporter {
                 health.handlers.sort_by(|a, b| a.name.cmp(&b.name));
                 health.features = answer
                     .features
-                    .map(|held| NodeFeatures { supplemental_groups_policy: Some(held.supplemental_groups_policy) });
+                    .map(|it| NodeFeatures { supplemental_groups_policy: Some(it.supplemental_groups_policy) });
                 let conditions = answer.status.unwrap_or_default().conditions;
                 let bad: Vec<String> = conditions
                     .iter()
@@ -232,10 +232,10 @@ impl StatusReporter {
         let options = &self.context.options;
         let machine = &self.machine;
         let pressures = &self.context.pressures;
-        let held = self.node.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
+        let current = self.node.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
         let condition = |type_: &str, status: bool, reason: &str, message: &str| {
             let status = if status { "True" } else { "False" };
-            let before = held.iter().find(|condition| condition.type_ == type_ && condition.status == status);
+            let before = current.iter().find(|condition| condition.type_ == type_ && condition.status == status);
             NodeCondition {
                 type_: type_.to_owned(),
                 status: status.to_owned(),
@@ -252,7 +252,7 @@ impl StatusReporter {
             condition(type_, low, what[index], &format!("kubelet has {}", text[index]))
         };
         let [all, healthy] = self.context.devices.plugins.amounts();
-        let advertised = extended(self.node.status.as_ref().and_then(|held| held.capacity.as_ref()));
+        let advertised = extended(self.node.status.as_ref().and_then(|it| it.capacity.as_ref()));
         let capacity = resources(options, machine, capacity(machine), machine.storage_bytes);
         let network =
             options.network.as_ref().filter(|stream| stream.is_supported()).map(|_| skep_netstream::NODE_FEATURE);
@@ -312,7 +312,7 @@ impl StatusReporter {
         if status.volumes_in_use.is_none() {
             patch["status"]["volumesInUse"] = serde_json::Value::Null;
         }
-        for (name, _) in extended(self.node.status.as_ref().and_then(|held| held.allocatable.as_ref())) {
+        for (name, _) in extended(self.node.status.as_ref().and_then(|it| it.allocatable.as_ref())) {
             if status.allocatable.as_ref().is_some_and(|offered| !offered.contains_key(&name)) {
                 patch["status"]["allocatable"][name] = serde_json::Value::Null;
             }
@@ -345,9 +345,9 @@ fn address(type_: &str, address: String) -> NodeAddress {
 }
 
 fn handler(handler: v1::RuntimeHandler) -> NodeRuntimeHandler {
-    let features = handler.features.map(|held| NodeRuntimeHandlerFeatures {
-        recursive_read_only_mounts: Some(held.recursive_read_only_mounts),
-        user_namespaces: Some(held.user_namespaces),
+    let features = handler.features.map(|it| NodeRuntimeHandlerFeatures {
+        recursive_read_only_mounts: Some(it.recursive_read_only_mounts),
+        user_namespaces: Some(it.user_namespaces),
     });
     NodeRuntimeHandler { name: Some(handler.name), features }
 }

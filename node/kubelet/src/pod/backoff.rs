@@ -75,8 +75,8 @@ mod tests {
         for _ in 0..7 {
             let delay = backoffs.step("a", at(now), at(now)).as_secs().cast_signed();
             seen.push(delay);
-            let (held, end) = backoffs.waiting("a", at(now + 1), at(now + 2)).unwrap();
-            assert_eq!((held.as_secs().cast_signed(), end), (delay, at(now + 1 + delay)));
+            let (current, end) = backoffs.waiting("a", at(now + 1), at(now + 2)).unwrap();
+            assert_eq!((current.as_secs().cast_signed(), end), (delay, at(now + 1 + delay)));
             now += 1 + delay;
         }
         assert_eq!(seen, [10, 20, 40, 80, 160, 300, 300]);

@@ -51,9 +51,9 @@ pub(crate) fn build(
     inits: &[ContainerStatus],
     mains: &[ContainerStatus],
 ) -> Vec<PodCondition> {
-    let held = old.conditions.as_deref().unwrap_or_default();
+    let previous = old.conditions.as_deref().unwrap_or_default();
     let containers_ready = containers_ready(spec, phase, inits, mains);
-    let ready = ready(spec, held, phase, &containers_ready);
+    let ready = ready(spec, previous, phase, &containers_ready);
     let verdicts = [
         ("PodReadyToStartContainers", sandbox_ready(input)),
         ("Initialized", initialized(spec, phase, inits, mains)),
@@ -61,38 +61,38 @@ pub(crate) fn build(
         ("ContainersReady", containers_ready),
     ];
     let mut conditions: Vec<PodCondition> =
-        verdicts.into_iter().map(|(type_, verdict)| condition(input, held, type_, verdict)).collect();
+        verdicts.into_iter().map(|(type_, verdict)| condition(input, previous, type_, verdict)).collect();
     let round = round(spec, input.runtime);
     if round > 0 {
         let status = !input.stop && input.runtime.containers.iter().all(|instance| instance.round < round);
         let reason = status.then(|| "RestartAllContainersStarted".to_owned());
-        conditions.push(condition(input, held, RESTARTING, Verdict { status, reason, message: None }));
+        conditions.push(condition(input, previous, RESTARTING, Verdict { status, reason, message: None }));
     }
-    conditions.extend(resize_conditions(input, held));
+    conditions.extend(resize_conditions(input, previous));
     if let Some(is_reachable) = input.is_reachable {
         let verdict = if is_reachable { Verdict::yes() } else { Verdict::no("WaitingForNodes", None) };
-        conditions.push(condition(input, held, REACHABLE, verdict));
+        conditions.push(condition(input, previous, REACHABLE, verdict));
     }
-    conditions.push(condition(input, held, SCHEDULED, Verdict::yes()));
+    conditions.push(condition(input, previous, SCHEDULED, Verdict::yes()));
     conditions.extend(of_others(old).into_iter().flatten());
-    if input.is_evicted && !held.iter().any(|other| other.type_ == DISRUPTED) {
+    if input.is_evicted && !previous.iter().any(|other| other.type_ == DISRUPTED) {
         let message = input.failed.map(|(_, message)| message.clone());
         let verdict = Verdict { status: true, reason: Some(TERMINATED.to_owned()), message };
-        conditions.push(condition(input, held, DISRUPTED, verdict));
+        conditions.push(condition(input, previous, DISRUPTED, verdict));
     }
     conditions
 }
 
 /// The conditions that the kubelet does not write.
 pub(super) fn of_others(old: &PodStatus) -> Option<Vec<PodCondition>> {
-    let is_other = |held: &&PodCondition| held.type_ != SCHEDULED && !OWNED.contains(&held.type_.as_str());
+    let is_other = |it: &&PodCondition| it.type_ != SCHEDULED && !OWNED.contains(&it.type_.as_str());
     let others: Vec<_> = old.conditions.iter().flatten().filter(is_other).cloned().collect();
     (!others.is_empty()).then_some(others)
 }
 
-fn condition(input: &StatusInput<'_>, held: &[PodCondition], type_: &str, verdict: Verdict) -> PodCondition {
+fn condition(input: &StatusInput<'_>, previous: &[PodCondition], type_: &str, verdict: Verdict) -> PodCondition {
     let status = if verdict.status { "True" } else { "False" };
-    let before = held.iter().find(|condition| condition.type_ == type_ && condition.status == status);
+    let before = previous.iter().find(|condition| condition.type_ == type_ && condition.status == status);
     PodCondition {
         type_: type_.to_owned(),
         status: status.to_owned(),
@@ -107,15 +107,14 @@ fn condition(input: &StatusInput<'_>, held: &[PodCondition], type_: &str, verdic
 }
 
 /// The conditions that exist only during a resize. Their generation is that of the resize.
-fn resize_conditions(input: &StatusInput<'_>, held: &[PodCondition]) -> Vec<PodCondition> {
+fn resize_conditions(input: &StatusInput<'_>, previous: &[PodCondition]) -> Vec<PodCondition> {
     let failure = input.failures.get(RESIZE).map(|failure| failure.message.as_str());
-    let deferred =
-        input.deferred.map(|held| ("PodResizePending", Some(held.reason), Some(&*held.message), held.generation));
+    let deferred = input.deferred.map(|it| ("PodResizePending", Some(it.reason), Some(&*it.message), it.generation));
     let resizing =
         input.resizing.map(|generation| ("PodResizeInProgress", failure.map(|_| "Error"), failure, generation));
     let condition = |(type_, reason, message, generation): (&str, Option<&str>, Option<&str>, i64)| {
-        let before = held.iter().find(|held| held.type_ == type_ && held.reason.as_deref() == reason);
-        let since = before.and_then(|held| held.last_transition_time.clone()).unwrap_or(Time(input.now));
+        let before = previous.iter().find(|it| it.type_ == type_ && it.reason.as_deref() == reason);
+        let since = before.and_then(|it| it.last_transition_time.clone()).unwrap_or(Time(input.now));
         PodCondition {
             type_: type_.to_owned(),
             status: "True".to_owned(),
@@ -166,7 +165,7 @@ fn containers_ready(spec: &PodSpec, phase: &str, inits: &[ContainerStatus], main
     Verdict::no("ContainersNotReady", Some(format!("containers with unready status: [{}]", unready.join(" "))))
 }
 
-fn ready(spec: &PodSpec, held: &[PodCondition], phase: &str, containers: &Verdict) -> Verdict {
+fn ready(spec: &PodSpec, previous: &[PodCondition], phase: &str, containers: &Verdict) -> Verdict {
     if !containers.status {
         let reason = match phase {
             "Succeeded" => "PodCompleted",
@@ -177,7 +176,7 @@ fn ready(spec: &PodSpec, held: &[PodCondition], phase: &str, containers: &Verdic
     }
     let mut open = Vec::new();
     for gate in spec.readiness_gates.iter().flatten() {
-        match held.iter().find(|condition| condition.type_ == gate.condition_type) {
+        match previous.iter().find(|condition| condition.type_ == gate.condition_type) {
             None => open.push(format!(
                 "corresponding condition of pod readiness gate \"{}\" does not exist.",
                 gate.condition_type

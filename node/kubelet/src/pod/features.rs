@@ -15,7 +15,7 @@ pub(super) struct Features {
 }
 
 fn has_strict_groups(spec: &PodSpec) -> bool {
-    spec.security_context.as_ref().is_some_and(|held| held.supplemental_groups_policy.as_deref() == Some("Strict"))
+    spec.security_context.as_ref().is_some_and(|it| it.supplemental_groups_policy.as_deref() == Some("Strict"))
 }
 
 /// The modes of `recursiveReadOnly` that the containers ask for.
@@ -38,8 +38,8 @@ impl Features {
         }
         let handler = super::sandbox::handler(context, pod).await?;
         let status = context.cri.status(v1::StatusRequest::default()).await.map_err(|error| error.to_string())?;
-        let own = status.runtime_handlers.into_iter().find(|held| held.name == handler);
-        let own = own.and_then(|held| held.features).unwrap_or_default();
+        let own = status.runtime_handlers.into_iter().find(|it| it.name == handler);
+        let own = own.and_then(|it| it.features).unwrap_or_default();
         let features = Self {
             user_namespaces: own.user_namespaces,
             recursive_read_only: own.recursive_read_only_mounts,

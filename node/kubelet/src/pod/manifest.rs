@@ -58,13 +58,14 @@ struct File {
 }
 
 impl File {
-    /// Reads a file unless `held` is current. Follows links. `None` if it is not a regular file.
-    fn read(path: &Path, held: Option<&Self>) -> io::Result<Option<Self>> {
+    /// Reads a file unless `previous` is current. Follows links. `None` if it is not a regular
+    /// file.
+    fn read(path: &Path, previous: Option<&Self>) -> io::Result<Option<Self>> {
         let metadata = fs::metadata(path)?;
         let stamp = (metadata.modified().ok(), metadata.len());
-        Ok(match held {
+        Ok(match previous {
             _ if !metadata.is_file() => None,
-            Some(held) if held.stamp == stamp => Some(held.clone()),
+            Some(previous) if previous.stamp == stamp => Some(previous.clone()),
             _ => Some(Self { stamp, bytes: fs::read(path)?.into() }),
         })
     }
@@ -94,10 +95,10 @@ impl Manifests {
             if path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".")) {
                 continue;
             }
-            let held = self.files.get(&path);
-            let file = if_found(File::read(&path, held)).map(Option::flatten).unwrap_or_else(|error| {
+            let previous = self.files.get(&path);
+            let file = if_found(File::read(&path, previous)).map(Option::flatten).unwrap_or_else(|error| {
                 result = Err(error).with_context(|| path.display().to_string());
-                held.cloned()
+                previous.cloned()
             });
             files.extend(file.map(|file| (path, file)));
         }

@@ -43,9 +43,9 @@ impl Mirrors {
     }
 
     pub(super) fn remove(&self, pod: &Pod) {
-        let mut held = self.0.lock();
-        if held.get(&name_of(pod)).is_some_and(|mirror| mirror.metadata.uid == pod.metadata.uid) {
-            held.remove(&name_of(pod));
+        let mut guard = self.0.lock();
+        if guard.get(&name_of(pod)).is_some_and(|mirror| mirror.metadata.uid == pod.metadata.uid) {
+            guard.remove(&name_of(pod));
         }
     }
 
@@ -60,8 +60,8 @@ impl Mirrors {
 
     /// The mirror of a static pod, if it matches the manifest and is not being deleted.
     pub(super) fn of(&self, pod: &Pod) -> Option<Arc<Pod>> {
-        let held = self.0.lock().get(&name_of(pod)).cloned();
-        held.filter(|mirror| {
+        let current = self.0.lock().get(&name_of(pod)).cloned();
+        current.filter(|mirror| {
             mirrored(mirror) == pod.metadata.uid.as_ref() && mirror.metadata.deletion_timestamp.is_none()
         })
     }

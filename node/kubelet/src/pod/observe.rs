@@ -70,8 +70,9 @@ impl Observer {
         }
         runtime.sort();
         self.count_terminations(&runtime, pod);
-        self.sandboxes = runtime.sandboxes.iter().map(|held| (held.id.clone(), held.clone())).collect();
-        self.containers = runtime.containers.iter().map(|held| (held.id.clone(), held.clone())).collect();
+        self.sandboxes = runtime.sandboxes.iter().map(|sandbox| (sandbox.id.clone(), sandbox.clone())).collect();
+        self.containers =
+            runtime.containers.iter().map(|container| (container.id.clone(), container.clone())).collect();
         self.is_current = true;
         Ok(runtime)
     }
@@ -79,8 +80,9 @@ impl Observer {
     /// Counts terminations, except those from before this process first saw the pod.
     fn count_terminations(&self, runtime: &Runtime, pod: &Pod) {
         let Some(spec) = pod.spec.as_ref().filter(|_| !self.sandboxes.is_empty()) else { return };
-        let is_new = |held: &&Container| self.containers.get(&held.id).is_none_or(|known| known.exit().is_none());
-        for (name, exit) in runtime.containers.iter().filter(is_new).filter_map(|held| Some((&held.name, held.exit()?)))
+        let is_new = |it: &&Container| self.containers.get(&it.id).is_none_or(|known| known.exit().is_none());
+        for (name, exit) in
+            runtime.containers.iter().filter(is_new).filter_map(|container| Some((&container.name, container.exit()?)))
         {
             let kind = if spec.containers.iter().any(|own| own.name == *name) {
                 "container"

@@ -47,7 +47,7 @@ pub(crate) fn phase(
         "Running"
     } else if all_stopped && input.stop && input.pod.metadata.deletion_timestamp.is_none() && input.failed.is_none() {
         // The containers have finished; a sidecar or the sandbox may still run.
-        if input.runtime.containers.iter().any(|held| held.alive()) { "Running" } else { verdict() }
+        if input.runtime.containers.iter().any(|container| container.alive()) { "Running" } else { verdict() }
     } else if all_stopped {
         "Running"
     } else {

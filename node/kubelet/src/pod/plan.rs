@@ -105,7 +105,7 @@ pub(crate) struct Plan {
 
 impl Plan {
     fn wake(&mut self, at: Timestamp) {
-        self.wake_at = Some(self.wake_at.map_or(at, |held| held.min(at)));
+        self.wake_at = Some(self.wake_at.map_or(at, |it| it.min(at)));
     }
 }
 
@@ -135,11 +135,12 @@ pub(crate) fn finished(pod: &Pod, runtime: &Runtime) -> bool {
     let Some(spec) = &pod.spec else { return false };
     let round = round(spec, runtime);
     let last_code = |container: &v1::Container| {
-        let code = runtime.latest(&container.name).filter(|held| held.round == round)?.exit()?.code;
+        let code = runtime.latest(&container.name).filter(|it| it.round == round)?.exit()?.code;
         (at_exit(spec, container, code) == AtExit::Nothing).then_some(code)
     };
     let init_failed = spec.init_containers.iter().flatten().filter_map(last_code).any(|code| code != 0);
-    init_failed || (!spec.containers.is_empty() && spec.containers.iter().all(|held| last_code(held).is_some()))
+    init_failed
+        || (!spec.containers.is_empty() && spec.containers.iter().all(|container| last_code(container).is_some()))
 }
 
 /// Plans the next step for a pod.
@@ -277,7 +278,7 @@ struct Planner<'a> {
 impl<'a> Planner<'a> {
     /// The newest instance of a container in this sandbox and round.
     fn latest(&self, name: &'a str) -> Option<&'a Container> {
-        self.input.runtime.latest_in(self.sandbox, name).filter(|held| held.round == self.round)
+        self.input.runtime.latest_in(self.sandbox, name).filter(|it| it.round == self.round)
     }
 
     /// Kills the containers of the last round, and waits for the back-off of the one that triggered
@@ -285,14 +286,14 @@ impl<'a> Planner<'a> {
     fn plan_restart_all(&self, plan: &mut Plan) -> bool {
         let (input, mut waits) = (self.input, false);
         let all = &input.runtime.containers;
-        let has_begun = all.iter().any(|held| held.round == self.round);
-        for held in all.iter().filter(|held| held.round < self.round) {
-            if held.alive() && !input.busy.contains(&held.name) {
-                let (id, name) = (held.id.clone(), held.name.clone());
+        let has_begun = all.iter().any(|it| it.round == self.round);
+        for instance in all.iter().filter(|it| it.round < self.round) {
+            if instance.alive() && !input.busy.contains(&instance.name) {
+                let (id, name) = (instance.id.clone(), instance.name.clone());
                 plan.actions.push(Action::Stop { id, name, why: StopReason::RestartAll, grace_s: Some(0) });
             }
-            waits |= held.alive();
-            let cause = restart::ends_round(self.spec, held).zip(held.exit()).filter(|_| !has_begun);
+            waits |= instance.alive();
+            let cause = restart::ends_round(self.spec, instance).zip(instance.exit()).filter(|_| !has_begun);
             let backoff =
                 cause.and_then(|(own, exit)| input.backoffs.waiting(&backoff_key(own), exit.finished, input.now));
             if let Some((_, end)) = backoff {
@@ -310,8 +311,8 @@ impl<'a> Planner<'a> {
         for container in inits {
             let instance = self.latest(&container.name);
             let done = match instance {
-                Some(held) if is_sidecar(container) => held.running() && self.input.started.contains(&held.id),
-                Some(held) => held.exit().is_some_and(|exit| exit.code == 0),
+                Some(current) if is_sidecar(container) => current.running() && self.input.started.contains(&current.id),
+                Some(current) => current.exit().is_some_and(|exit| exit.code == 0),
                 None => false,
             };
             if is_sidecar(container) || (!done && !initialized) {
@@ -327,7 +328,7 @@ impl<'a> Planner<'a> {
     /// Starts an ephemeral container once, without waiting for the init containers.
     fn plan_ephemeral(&self, container: &v1::Container, plan: &mut Plan) {
         let status = self.input.pod.status.as_ref().and_then(|status| status.ephemeral_container_statuses.as_ref());
-        let ran = status.into_iter().flatten().any(|held| held.name == container.name && held.container_id.is_some());
+        let ran = status.into_iter().flatten().any(|it| it.name == container.name && it.container_id.is_some());
         let known = ran || self.input.runtime.latest(&container.name).is_some();
         if !known && !self.input.busy.contains(&container.name) {
             self.plan_start(container, plan);
@@ -339,28 +340,30 @@ impl<'a> Planner<'a> {
         if input.busy.contains(&container.name) {
             return;
         }
-        let Some(held) = self.latest(&container.name) else {
+        let Some(instance) = self.latest(&container.name) else {
             self.plan_start(container, plan);
             return;
         };
-        let changed = held.hash != spec_hash(container);
-        if held.alive() {
-            let unhealthy = input.unhealthy.get(&held.id);
+        let changed = instance.hash != spec_hash(container);
+        if instance.alive() {
+            let unhealthy = input.unhealthy.get(&instance.id);
             let why = match unhealthy {
                 _ if changed => StopReason::SpecChanged,
                 Some(unhealthy) => StopReason::Probe(unhealthy.probe),
-                None if held.running() && input.applied.resize_of(self.spec, container) == Some(Resize::Restart) => {
+                None if instance.running()
+                    && input.applied.resize_of(self.spec, container) == Some(Resize::Restart) =>
+                {
                     StopReason::Resized
                 }
-                None if held.running() => return,
+                None if instance.running() => return,
                 None => StopReason::PodEnds,
             };
             let grace_s = unhealthy.and_then(|unhealthy| unhealthy.grace_s);
-            plan.actions.push(Action::Stop { id: held.id.clone(), name: held.name.clone(), why, grace_s });
+            plan.actions.push(Action::Stop { id: instance.id.clone(), name: instance.name.clone(), why, grace_s });
             return;
         }
-        let changed = changed || input.restarting.contains(&held.id);
-        match held.exit() {
+        let changed = changed || input.restarting.contains(&instance.id);
+        match instance.exit() {
             Some(exit) if !changed && at_exit(self.spec, container, exit.code) == AtExit::Nothing => {}
             Some(exit) => {
                 let waiting = input.backoffs.waiting(&backoff_key(container), exit.finished, input.now);
@@ -385,8 +388,8 @@ impl<'a> Planner<'a> {
 
 /// The restart count of the next instance: from the runtime, or else from the pod's status.
 pub(crate) fn next_attempt(pod: &Pod, runtime: &Runtime, name: &str) -> u32 {
-    if let Some(held) = runtime.latest(name) {
-        return held.attempt + 1;
+    if let Some(instance) = runtime.latest(name) {
+        return instance.attempt + 1;
     }
     let status = pod.status.as_ref();
     let statuses = status.and_then(|status| status.container_statuses.as_ref()).into_iter().flatten();

@@ -168,7 +168,7 @@ fn changed_conditions(before: Option<&Value>, after: &Value) -> Vec<Value> {
 fn merged_ips(before: Option<&Value>, after: &Value) -> Value {
     let mut list = after.as_array().cloned().unwrap_or_default();
     for old in before.and_then(Value::as_array).into_iter().flatten() {
-        if !list.iter().any(|held| held["ip"] == old["ip"]) {
+        if !list.iter().any(|it| it["ip"] == old["ip"]) {
             list.push(json!({"$patch": "delete", "ip": old["ip"]}));
         }
     }

@@ -70,7 +70,7 @@ fn check_memory(
     };
     let limit = |spec: &PodSpec, name: &str| {
         let mut all = spec.init_containers.iter().flatten().chain(&spec.containers);
-        all.find(|held| held.name == name).map_or(0, |held| memory_limit(spec, held))
+        all.find(|it| it.name == name).map_or(0, |it| memory_limit(spec, it))
     };
     let mut errors: Vec<String> =
         exceeded("pod", pod_cgroup, old.memory_limit_in_bytes, new.memory_limit_in_bytes).into_iter().collect();
@@ -94,7 +94,7 @@ fn check_memory(
 pub(crate) fn message(what: &str, spec: &PodSpec, generation: i64, error: Option<&str>) -> String {
     let list = |containers: &[Container]| -> Vec<_> {
         let resources =
-            |held: &Container| json!({"name": held.name, "resources": held.resources.clone().unwrap_or_default()});
+            |it: &Container| json!({"name": it.name, "resources": it.resources.clone().unwrap_or_default()});
         containers.iter().map(resources).collect()
     };
     let mut summary = json!({});

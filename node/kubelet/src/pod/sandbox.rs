@@ -17,7 +17,7 @@ use crate::cache::Kind;
 use crate::config::{omitted_metadata, pod_dns, pod_resources, sandbox_config};
 use crate::context::{Context, SharedContext};
 use crate::devices;
-use crate::volume::{self, Occasion};
+use crate::volume::{self, Trigger};
 
 /// The reason of all failures but those of image volumes.
 pub(super) const FAILED: &str = "FailedCreatePodSandBox";
@@ -37,7 +37,7 @@ pub(crate) async fn create(context: SharedContext, pod: Arc<Pod>, key: PodKey, a
     let failed = |message| failure(FAILED, message, None);
     // Volumes and devices outlive a sandbox, and setting them up again would need the API.
     if !context.cache.is_prepared(&key.uid) {
-        match ensure_volumes(context.clone(), pod.clone(), key.clone(), Occasion::Start).await {
+        match ensure_volumes(context.clone(), pod.clone(), key.clone(), Trigger::Start).await {
             Ok(()) => devices::prepare(&context, &pod, &key).await.map_err(failed)?,
             // A pull has its own back-off.
             Err(volume::Error::Image { error, .. }) => {
@@ -91,7 +91,7 @@ async fn run(context: SharedContext, pod: Arc<Pod>, key: PodKey, attempt: u32) -
 pub(super) fn config(context: &Context, pod: &Pod, key: &PodKey, attempt: u32) -> v1::PodSandboxConfig {
     let mut config = sandbox_config(pod, key, attempt, &context.options, &context.host_dns);
     let security = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
-    context.id_ranges.map(&key.uid, security.and_then(|held| held.namespace_options.as_mut()), &mut []);
+    context.id_ranges.map(&key.uid, security.and_then(|it| it.namespace_options.as_mut()), &mut []);
     config
 }
 
@@ -111,8 +111,8 @@ pub(crate) async fn ensure_volumes(
     context: SharedContext,
     pod: Arc<Pod>,
     key: PodKey,
-    occasion: Occasion,
+    trigger: Trigger,
 ) -> Result<(), volume::Error> {
-    let mounted = volume::mount_all(&context, &pod, &key, occasion).await;
+    let mounted = volume::mount_all(&context, &pod, &key, trigger).await;
     mounted.inspect_err(|error| context.recorder.warning(&pod, None, "FailedMount", skep_informer::describe(error)))
 }

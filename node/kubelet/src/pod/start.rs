@@ -71,7 +71,7 @@ pub(crate) async fn start(
     if super::containers(&pod).all(|own| own.name != container.name) {
         // An ephemeral container may be the first to use a volume.
         let mounted =
-            super::sandbox::ensure_volumes(context.clone(), pod.clone(), key.clone(), volume::Occasion::Update);
+            super::sandbox::ensure_volumes(context.clone(), pod.clone(), key.clone(), volume::Trigger::Update);
         mounted.await.map_err(|error| match error {
             volume::Error::Image { error, .. } => not_pulled(error),
             error => refused("CreateContainerConfigError", crate::chain(error)),
@@ -207,7 +207,7 @@ async fn config(
     let mut config = container_config(pod, container, input)?;
     usual_paths::add_runtime_mounts(&context.options, &mut config.mounts);
     let security = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
-    context.id_ranges.map(&key.uid, security.and_then(|held| held.namespace_options.as_mut()), &mut config.mounts);
+    context.id_ranges.map(&key.uid, security.and_then(|it| it.namespace_options.as_mut()), &mut config.mounts);
     Ok(config)
 }
 

@@ -171,37 +171,38 @@ fn container_status(
     };
     let instances: Vec<&Container> = input.runtime.instances(name).collect();
     // An instance that never ran says nothing about the container.
-    let ran = instances.iter().position(|held| !matches!(held.state, State::Created));
+    let ran = instances.iter().position(|instance| !matches!(instance.state, State::Created));
     let recursive = ran.map_or(&[][..], |index| &instances[index].recursive_mounts);
     let mounts = container.volume_mounts.as_ref();
     status.volume_mounts = mounts.map(|all| all.iter().map(|one| mount(one, recursive)).collect());
-    let Some(held) = ran.map(|index| instances[index]) else {
+    let Some(instance) = ran.map(|index| instances[index]) else {
         keep_known_status(input, known, &mut status);
         return status;
     };
-    let previous = instances.iter().skip_while(|other| other.id != held.id).skip(1).find_map(|other| terminated(other));
-    let previous = previous.or_else(|| known_last_state(known, held));
-    status.restart_count = i32::try_from(held.attempt).unwrap_or(i32::MAX);
-    status.container_id = Some(container_id(&held.id));
-    status.image.clone_from(&held.image);
-    status.image_id.clone_from(&held.image_id);
-    status.user = held.user.clone().map(|user| v1::ContainerUser { linux: Some(user) });
+    let previous =
+        instances.iter().skip_while(|other| other.id != instance.id).skip(1).find_map(|other| terminated(other));
+    let previous = previous.or_else(|| known_last_state(known, instance));
+    status.restart_count = i32::try_from(instance.attempt).unwrap_or(i32::MAX);
+    status.container_id = Some(container_id(&instance.id));
+    status.image.clone_from(&instance.image);
+    status.image_id.clone_from(&instance.image_id);
+    status.user = instance.user.clone().map(|user| v1::ContainerUser { linux: Some(user) });
     let allocated = container.resources.clone().unwrap_or_default();
     status.allocated_resources.clone_from(&allocated.requests);
-    let other = held.running() && input.applied.resize_of(spec, container).is_some();
+    let other = instance.running() && input.applied.resize_of(spec, container).is_some();
     status.resources = input.applied.containers.get(name).filter(|_| other).cloned().or(Some(allocated));
-    match &held.state {
+    match &instance.state {
         State::Running { started } => {
-            status.started = Some(input.started.contains(&held.id));
+            status.started = Some(input.started.contains(&instance.id));
             let counts = !is_added && (!is_init || is_sidecar(container));
-            status.ready = counts && input.ready.contains(&held.id);
+            status.ready = counts && input.ready.contains(&instance.id);
             let running = ContainerStateRunning { started_at: Some(Time(*started)) };
             status.state = Some(ContainerState { running: Some(running), ..ContainerState::default() });
             status.last_state = Some(previous.unwrap_or_default());
         }
         State::Exited(exit) => {
-            let terminated = terminated(held).unwrap_or_default();
-            match restart_reason(input, spec, container, held.round, exit) {
+            let terminated = terminated(instance).unwrap_or_default();
+            match restart_reason(input, spec, container, instance.round, exit) {
                 Some(reason) => {
                     status.state = Some(ContainerState { waiting: Some(reason), ..ContainerState::default() });
                     status.last_state = Some(terminated);
@@ -249,18 +250,18 @@ fn keep_known_status(input: &StatusInput<'_>, known: Option<&ContainerStatus>, s
 }
 
 /// The last state from the API, if the runtime has already removed the previous instance.
-fn known_last_state(known: Option<&ContainerStatus>, held: &Container) -> Option<ContainerState> {
+fn known_last_state(known: Option<&ContainerStatus>, instance: &Container) -> Option<ContainerState> {
     let known = known?;
-    if known.container_id.as_deref() == Some(&container_id(&held.id)) {
+    if known.container_id.as_deref() == Some(&container_id(&instance.id)) {
         return known.last_state.clone();
     }
     known.state.as_ref().filter(|state| state.terminated.is_some()).or(known.last_state.as_ref()).cloned()
 }
 
-fn terminated(held: &Container) -> Option<ContainerState> {
-    let exit = held.exit()?;
+fn terminated(instance: &Container) -> Option<ContainerState> {
+    let exit = instance.exit()?;
     let terminated = ContainerStateTerminated {
-        container_id: Some(container_id(&held.id)),
+        container_id: Some(container_id(&instance.id)),
         exit_code: exit.code,
         reason: Some(exit.reason.clone()),
         message: Some(exit.message.clone()).filter(|message| !message.is_empty()),

@@ -214,13 +214,13 @@ impl Worker {
     fn update_desired(&mut self) {
         let desired = self.desired.borrow_and_update().clone();
         let was_gone = std::mem::replace(&mut self.gone, matches!(desired, Desired::Gone(_)));
-        let held_grace_s = grace_s(&self.pod);
+        let old_grace_s = grace_s(&self.pod);
         if !self.is_static && !self.ignores_spec && newer(desired.pod(), &self.pod) {
             self.set_pod(desired.pod().as_ref().clone());
         }
         let forced = self.gone && !was_gone && self.pod.metadata.deletion_timestamp.is_none();
         // A shorter grace period also applies to containers that are already being stopped.
-        if grace_s(&self.pod) < held_grace_s || forced {
+        if grace_s(&self.pod) < old_grace_s || forced {
             self.tasks.abort_stops();
         }
     }
@@ -461,10 +461,14 @@ impl Worker {
                     });
                 }
                 Action::Remove { id } => {
-                    let name = runtime.containers.iter().find(|held| held.id == id).map(|held| held.name.clone());
-                    let log = runtime.containers.iter().find(|held| held.id == id).map(|held| {
+                    let name = runtime
+                        .containers
+                        .iter()
+                        .find(|container| container.id == id)
+                        .map(|container| container.name.clone());
+                    let log = runtime.containers.iter().find(|container| container.id == id).map(|container| {
                         let dir = context.options.log_dir(&key.namespace, &key.name, &key.uid);
-                        (dir.join(&held.name), held.attempt)
+                        (dir.join(&container.name), container.attempt)
                     });
                     self.spawn(&format!("/remove/{id}"), async move {
                         let removed = cleanup::remove_container(&context, &id).await;
@@ -485,7 +489,7 @@ impl Worker {
     fn start(&mut self, pod: &mut Arc<Pod>, name: &str, attempt: u32, runtime: &Runtime, now: Timestamp) {
         let Some(container) = container(&self.pod, name) else { return };
         let Some(sandbox) = runtime.ready_sandbox() else { return };
-        if let Some(exit) = runtime.latest_in(&sandbox.id, name).and_then(|held| held.exit()) {
+        if let Some(exit) = runtime.latest_in(&sandbox.id, name).and_then(|it| it.exit()) {
             self.backoffs.step(&plan::backoff_key(&container), exit.finished, now);
         }
         let target = target_of(&self.pod, name).and_then(|target| runtime.latest_in(&sandbox.id, target));
@@ -496,12 +500,12 @@ impl Worker {
             sandbox_attempt: sandbox.attempt,
             ips: sandbox.ips.clone(),
             attempt,
-            target: target.map(|held| held.id.clone()),
+            target: target.map(|it| it.id.clone()),
         };
         self.resources.applied().containers.insert(name.to_owned(), effective(spec, &container));
         start::set_pod_ips(pod, &placement, &self.context);
         // A static pod must start without the API.
-        let is_first = !self.is_static && runtime.containers.iter().all(|held| held.sandbox != sandbox.id);
+        let is_first = !self.is_static && runtime.containers.iter().all(|container| container.sandbox != sandbox.id);
         let network = self.waits.start(&self.context, &self.pod, (&sandbox.id, &sandbox.ips), is_first);
         let work = start::start(
             self.context.clone(),
@@ -608,10 +612,10 @@ fn until(at: Timestamp, now: Timestamp) -> Duration {
     Duration::try_from(at.duration_since(now)).unwrap_or(Duration::ZERO)
 }
 
-/// Whether `pod` is at least as new as `held`.
-fn newer(pod: &Pod, held: &Pod) -> bool {
+/// Whether `pod` is at least as new as `current`.
+fn newer(pod: &Pod, current: &Pod) -> bool {
     let version = |pod: &Pod| pod.metadata.resource_version.as_deref().and_then(|version| version.parse::<u64>().ok());
-    match (version(pod), version(held)) {
+    match (version(pod), version(current)) {
         (Some(new), Some(old)) => new >= old,
         _ => true,
     }

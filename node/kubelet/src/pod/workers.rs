@@ -219,20 +219,20 @@ impl PodWorkers {
     /// Starts and stops static pods to match the manifests. A changed manifest is a new pod, which
     /// starts once the old one has terminated.
     fn sync_static(&self, workers: &mut JoinSet<String>, pods: &[Arc<Pod>]) {
-        let held: Vec<Arc<Pod>> = {
+        let current: Vec<Arc<Pod>> = {
             let handles = self.handles.lock();
-            let held = handles.values().filter(|handle| handle.is_static);
-            held.map(|handle| handle.desired.borrow().pod().clone()).collect()
+            let current = handles.values().filter(|handle| handle.is_static);
+            current.map(|handle| handle.desired.borrow().pod().clone()).collect()
         };
         let is_in = |list: &[Arc<Pod>], pod: &Pod| list.iter().any(|other| other.metadata.uid == pod.metadata.uid);
-        for pod in held.iter().filter(|pod| !is_in(pods, pod)) {
+        for pod in current.iter().filter(|pod| !is_in(pods, pod)) {
             self.update(workers, Desired::Gone(pod.clone()), true);
         }
         let is_named = |list: &[Arc<Pod>], name: &Name| list.iter().any(|pod| name_of(pod) == *name);
-        for pod in pods.iter().filter(|pod| !is_named(&held, &name_of(pod))) {
+        for pod in pods.iter().filter(|pod| !is_named(&current, &name_of(pod))) {
             self.update(workers, Desired::Present(pod.clone()), true);
         }
-        for orphan in self.context.mirrors.take_orphans(|name| is_named(pods, name) || is_named(&held, name)) {
+        for orphan in self.context.mirrors.take_orphans(|name| is_named(pods, name) || is_named(&current, name)) {
             let client = self.context.client.clone();
             tokio::spawn(async move {
                 if let Err(error) = mirror::delete(&client, &orphan).await {
@@ -246,8 +246,8 @@ impl PodWorkers {
     fn replace(&self, workers: &mut JoinSet<String>, pods: Vec<Arc<Pod>>) {
         let mut missing: BTreeMap<String, Arc<Pod>> = {
             let handles = self.handles.lock();
-            let held = handles.iter().filter(|(_, handle)| !handle.is_static);
-            held.map(|(uid, handle)| (uid.clone(), handle.desired.borrow().pod().clone())).collect()
+            let current = handles.iter().filter(|(_, handle)| !handle.is_static);
+            current.map(|(uid, handle)| (uid.clone(), handle.desired.borrow().pod().clone())).collect()
         };
         self.context.mirrors.clear();
         for pod in pods {

@@ -183,7 +183,7 @@ impl HttpTarget {
     }
 
     fn request(&self) -> Result<http::Request<Empty<Bytes>>, String> {
-        let named = |name: &str| self.headers.iter().any(|(held, _)| held.eq_ignore_ascii_case(name));
+        let named = |name: &str| self.headers.iter().any(|(it, _)| it.eq_ignore_ascii_case(name));
         let mut request = http::Request::get(&self.path);
         if !named("host") {
             request = request.header("Host", format!("{}:{}", self.host, self.port));
@@ -223,8 +223,8 @@ pub(super) fn port_of(port: &IntOrString, container: &Container) -> Result<u16, 
             .ports
             .iter()
             .flatten()
-            .find(|held| held.name.as_deref() == Some(name))
-            .map(|held| held.container_port)
+            .find(|port| port.name.as_deref() == Some(name))
+            .map(|port| port.container_port)
             .or_else(|| name.parse().ok()),
     };
     let number = number.ok_or_else(|| format!("couldn't find port: {port:?}"))?;

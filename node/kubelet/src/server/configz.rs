@@ -19,10 +19,9 @@ fn configuration(options: &Options) -> Value {
     let (hard, soft): (Vec<&crate::Threshold>, Vec<_>) =
         eviction.thresholds.iter().partition(|threshold| threshold.grace.is_zero());
     let amounts = |all: &[&crate::Threshold]| -> BTreeMap<String, String> {
-        all.iter().map(|held| (held.signal.to_string(), held.below.to_string())).collect()
+        all.iter().map(|it| (it.signal.to_string(), it.below.to_string())).collect()
     };
-    let graces: BTreeMap<String, String> =
-        soft.iter().map(|held| (held.signal.to_string(), seconds(held.grace))).collect();
+    let graces: BTreeMap<String, String> = soft.iter().map(|it| (it.signal.to_string(), seconds(it.grace))).collect();
     json!({
         "kind": "KubeletConfiguration",
         "apiVersion": "kubelet.config.k8s.io/v1beta1",

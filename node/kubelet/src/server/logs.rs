@@ -60,8 +60,8 @@ async fn instance(server: &Server, pod: &Pod, container: &str, previous: bool) -
     let filter = v1::ContainerFilter { label_selector: selector, ..v1::ContainerFilter::default() };
     let listed = server.context.cri.list_containers(v1::ListContainersRequest { filter: Some(filter) }).await;
     let mut listed = listed.map_err(|error| internal(&error.to_string()))?.containers;
-    listed.sort_by_key(|held| std::cmp::Reverse(held.metadata.as_ref().map(|own| own.attempt)));
-    let mut ran = listed.into_iter().filter(|held| held.state != v1::ContainerState::ContainerCreated as i32);
+    listed.sort_by_key(|it| std::cmp::Reverse(it.metadata.as_ref().map(|own| own.attempt)));
+    let mut ran = listed.into_iter().filter(|it| it.state != v1::ContainerState::ContainerCreated as i32);
     let newest = ran.next();
     if previous {
         let text = format!("previous terminated container \"{container}\" in pod \"{name}\" not found");
@@ -77,8 +77,8 @@ fn waiting_reason(pod: &Pod, container: &str) -> String {
     let status = pod.status.clone().unwrap_or_default();
     let lists = [status.container_statuses, status.init_container_statuses, status.ephemeral_container_statuses];
     let mut all = lists.into_iter().flatten().flatten();
-    let held = all.find(|status| status.name == container);
-    let reason = held.and_then(|status| status.state?.waiting?.reason);
+    let current = all.find(|status| status.name == container);
+    let reason = current.and_then(|status| status.state?.waiting?.reason);
     reason.unwrap_or_else(|| "ContainerCreating".to_owned())
 }
 

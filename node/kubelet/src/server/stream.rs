@@ -52,7 +52,7 @@ pub(super) async fn attach(
     };
     // The TTY setting was fixed when the container was created.
     streams.tty = server.pods.find(name(&names, "namespace"), name(&names, "pod")).is_some_and(|pod| {
-        crate::pod::container(&pod, name(&names, "container")).is_some_and(|held| held.tty == Some(true))
+        crate::pod::container(&pod, name(&names, "container")).is_some_and(|it| it.tty == Some(true))
     });
     streams.stderr &= !streams.tty;
     let attach = v1::AttachRequest {
@@ -133,7 +133,7 @@ fn name<'a>(names: &'a Names, key: &str) -> &'a str {
 }
 
 fn query_values(query: &[(String, String)], key: &str) -> Vec<String> {
-    query.iter().filter(|(held, _)| held == key).map(|(_, value)| value.clone()).collect()
+    query.iter().filter(|(it, _)| it == key).map(|(_, value)| value.clone()).collect()
 }
 
 fn pod(server: &Server, names: &Names) -> Result<std::sync::Arc<Pod>, Rejection> {
@@ -157,8 +157,8 @@ async fn running_container(server: &Server, names: &Names) -> Result<Option<Stri
         .map_err(runtime_error)?
         .containers
         .into_iter()
-        .max_by_key(|held| held.metadata.as_ref().map(|own| own.attempt));
-    Ok(newest.map(|held| held.id))
+        .max_by_key(|container| container.metadata.as_ref().map(|own| own.attempt));
+    Ok(newest.map(|it| it.id))
 }
 
 /// Upstream's response to a command for a container that is not running.
@@ -177,9 +177,9 @@ async fn ready_sandbox(server: &Server, pod: &Pod, names: &Names) -> Result<Stri
         .map_err(runtime_error)?
         .items
         .into_iter()
-        .max_by_key(|held| held.metadata.as_ref().map(|own| own.attempt));
+        .max_by_key(|item| item.metadata.as_ref().map(|own| own.attempt));
     let full = format!("{}_{}", name(names, "pod"), name(names, "namespace"));
-    newest.map(|held| held.id).ok_or_else(|| internal(&format!("pod not found ({full:?})")))
+    newest.map(|it| it.id).ok_or_else(|| internal(&format!("pod not found ({full:?})")))
 }
 
 /// Maps an error of the runtime to a status code, as upstream does.

@@ -146,28 +146,33 @@ fn write_io(text: &mut String, rows: &[Row]) {
 
 /// Pods have a network, containers do not.
 fn write_network(text: &mut String, context: &SharedContext, measured: &[Measured]) {
-    let links: Vec<_> = measured
+    let interfaces: Vec<_> = measured
         .iter()
         .filter_map(|pod| {
-            let link = pod.stats.network.as_ref()?.default_interface.as_ref()?;
+            let interface = pod.stats.network.as_ref()?.default_interface.as_ref()?;
             let id = context.options.pod_cgroup(&pod.key.uid);
             let labels = labels_of(&id, &pod.key.namespace, &pod.key.name, "", "", "");
             let sandbox = crate::pod::container_cgroup(&id, &pod.sandbox_id);
-            let packets = Packets::read(&context.cgroups, &sandbox, &link.name);
-            Some((format!("{labels},{}", skep_telemetry::labels([("interface", link.name.as_str())])), link, packets))
+            let packets = Packets::read(&context.cgroups, &sandbox, &interface.name);
+            Some((
+                format!("{labels},{}", skep_telemetry::labels([("interface", interface.name.as_str())])),
+                interface,
+                packets,
+            ))
         })
         .collect();
     let mut metric = |name: &str, help: &str, value: &dyn Fn(&v1::NetworkInterfaceUsage) -> Option<u64>| {
-        let samples =
-            links.iter().filter_map(|(labels, link, _)| Some(Sample::new(labels.as_str(), value(link)? as f64)));
+        let samples = interfaces
+            .iter()
+            .filter_map(|(labels, interface, _)| Some(Sample::new(labels.as_str(), value(interface)? as f64)));
         write_metric(text, name, "counter", help, samples);
     };
-    metric("container_network_receive_bytes_total", "Received bytes", &|link| number(link.rx_bytes));
-    metric("container_network_receive_errors_total", "Receive errors", &|link| number(link.rx_errors));
-    metric("container_network_transmit_bytes_total", "Transmitted bytes", &|link| number(link.tx_bytes));
-    metric("container_network_transmit_errors_total", "Transmit errors", &|link| number(link.tx_errors));
+    metric("container_network_receive_bytes_total", "Received bytes", &|interface| number(interface.rx_bytes));
+    metric("container_network_receive_errors_total", "Receive errors", &|interface| number(interface.rx_errors));
+    metric("container_network_transmit_bytes_total", "Transmitted bytes", &|interface| number(interface.tx_bytes));
+    metric("container_network_transmit_errors_total", "Transmit errors", &|interface| number(interface.tx_errors));
     let mut metric = |name: &str, help: &str, value: fn(Packets) -> u64| {
-        let samples = links
+        let samples = interfaces
             .iter()
             .filter_map(|(labels, _, packets)| Some(Sample::new(labels.as_str(), value((*packets)?) as f64)));
         write_metric(text, name, "counter", help, samples);

@@ -40,14 +40,14 @@ pub(crate) async fn usages(
     with_disk: bool,
 ) -> Result<Vec<PodUsage>, skep_cri::Error> {
     let measured = measure(context, pods).await?;
-    Ok(join_all(measured.iter().map(|held| usage(context, held, with_disk))).await)
+    Ok(join_all(measured.iter().map(|it| usage(context, it, with_disk))).await)
 }
 
-async fn usage(context: &SharedContext, held: &Measured, with_disk: bool) -> PodUsage {
+async fn usage(context: &SharedContext, measured: &Measured, with_disk: bool) -> PodUsage {
     let memory = |usage: Option<&v1::MemoryUsage>| usage.and_then(|usage| number(usage.working_set_bytes)).unwrap_or(0);
-    let volumes = if with_disk { volume::usage(context, &held.pod).await } else { Vec::new() };
-    let logs = context.options.log_dir(&held.key.namespace, &held.key.name, &held.key.uid);
-    let containers = held.containers().into_iter().map(async |(name, stats)| {
+    let volumes = if with_disk { volume::usage(context, &measured.pod).await } else { Vec::new() };
+    let logs = context.options.log_dir(&measured.key.namespace, &measured.key.name, &measured.key.uid);
+    let containers = measured.containers().into_iter().map(async |(name, stats)| {
         let layer = stats.writable_layer.as_ref().and_then(|layer| number(layer.used_bytes)).unwrap_or(0);
         let logs = OptionFuture::from(with_disk.then(|| volume::usage_of_files(context, logs.join(name)))).await;
         let logs = logs.flatten().and_then(|usage| usage.bytes.used).unwrap_or(0);
@@ -56,16 +56,22 @@ async fn usage(context: &SharedContext, held: &Measured, with_disk: bool) -> Pod
     let containers = join_all(containers).await;
     let ephemeral = volumes.iter().filter(|volume| volume.is_ephemeral);
     let inodes = ephemeral.clone().filter_map(|volume| volume.usage.inodes?.used).sum::<u64>();
-    let layers = held.stats.containers.iter().filter_map(|stats| number(stats.writable_layer.as_ref()?.inodes_used));
+    let layers =
+        measured.stats.containers.iter().filter_map(|stats| number(stats.writable_layer.as_ref()?.inodes_used));
     let volumes: Vec<(String, u64)> =
         ephemeral.map(|volume| (volume.name.clone(), volume.usage.bytes.used.unwrap_or(0))).collect();
-    let mounted = OptionFuture::from(with_disk.then(|| volume::bytes_of_mounted_files(context, &held.key.uid))).await;
-    let disk =
-        containers.iter().map(|held| held.disk).chain(volumes.iter().map(|(_, bytes)| *bytes)).chain(mounted).sum();
+    let mounted =
+        OptionFuture::from(with_disk.then(|| volume::bytes_of_mounted_files(context, &measured.key.uid))).await;
+    let disk = containers
+        .iter()
+        .map(|container| container.disk)
+        .chain(volumes.iter().map(|(_, bytes)| *bytes))
+        .chain(mounted)
+        .sum();
     PodUsage {
-        pod: Arc::clone(&held.pod),
-        memory: memory(held.stats.memory.as_ref()),
-        processes: held.stats.process.as_ref().and_then(|usage| number(usage.process_count)).unwrap_or(0),
+        pod: Arc::clone(&measured.pod),
+        memory: memory(measured.stats.memory.as_ref()),
+        processes: measured.stats.process.as_ref().and_then(|usage| number(usage.process_count)).unwrap_or(0),
         disk,
         inodes: inodes + layers.sum::<u64>(),
         containers,

@@ -80,19 +80,19 @@ impl VolumePlugin for Csi {
 
     fn unmount<'a>(&'a self, context: &'a SharedContext, record: &'a Path) -> BoxFuture<'a, Result<(), Error>> {
         async move {
-            let held = Record::read(record);
-            if let Some(held) = &held {
-                let failed = |reason: String| Error::TearDown { volume: held.volume_handle.clone(), reason };
-                unmount(context, held, record).await.map_err(failed)?;
+            let stored = Record::read(record);
+            if let Some(stored) = &stored {
+                let failed = |reason: String| Error::TearDown { volume: stored.volume_handle.clone(), reason };
+                unmount(context, stored, record).await.map_err(failed)?;
             }
             let record = record.to_owned();
             blocking(move || remove(&record).map_err(file("cannot remove", &record))).await?;
-            let Some(held) = held else { return Ok(()) };
-            if let Err(error) = staging::release(context, &held).await {
+            let Some(stored) = stored else { return Ok(()) };
+            if let Err(error) = staging::release(context, &stored).await {
                 // The pod need not wait for it.
                 tracing::warn!(
                     error,
-                    volume = held.volume_handle,
+                    volume = stored.volume_handle,
                     "failed to unstage volume; retrying in the background"
                 );
             }
@@ -174,7 +174,7 @@ async fn mount(request: &MountRequest<'_>) -> Result<(), String> {
             given.await.map_err(crate::chain)?;
         }
     }
-    if request.is_mounted && Record::read(&request.record).is_some_and(|held| held != record) {
+    if request.is_mounted && Record::read(&request.record).is_some_and(|it| it != record) {
         // The driver's attach requirement has changed.
         let dirs = [Some(request.record.as_path()), staging.as_deref().and_then(Path::parent)];
         let written = dirs.into_iter().flatten().try_for_each(|dir| record.write(dir));
@@ -203,29 +203,29 @@ async fn usage(context: &SharedContext, dir: &Path) -> Option<Usage> {
         .inspect_err(|error| tracing::debug!(%error, volume = record.volume_handle, "failed to get volume stats"));
     let answer = answer.ok()?;
     let amounts = |unit: Unit| {
-        let held = answer.iter().find(|usage| usage.unit() == unit)?;
+        let current = answer.iter().find(|usage| usage.unit() == unit)?;
         let known = |amount: i64| u64::try_from(amount).unwrap_or(0);
         // For a block device, a driver may only know the size.
-        let is_whole = held.available > 0 || held.used > 0;
+        let is_whole = current.available > 0 || current.used > 0;
         Some(Amounts {
-            total: known(held.total),
-            available: is_whole.then(|| known(held.available)),
-            used: is_whole.then(|| known(held.used)),
+            total: known(current.total),
+            available: is_whole.then(|| known(current.available)),
+            used: is_whole.then(|| known(current.used)),
         })
     };
     Some(Usage { bytes: amounts(Unit::Bytes)?, inodes: amounts(Unit::Inodes) })
 }
 
-async fn unmount(context: &SharedContext, held: &Record, dir: &Path) -> Result<(), String> {
+async fn unmount(context: &SharedContext, record: &Record, dir: &Path) -> Result<(), String> {
     // Only the driver can remove a mount that it has left behind.
     let is_clean = || fs::remove_dir(dir.join(TARGET)).err().is_none_or(|error| error.kind() == ErrorKind::NotFound);
     if dir.join(UNPUBLISHED).exists() && is_clean() {
         return Ok(());
     }
-    let driver = context.drivers.get(&held.driver)?;
-    let _alone = context.drivers.lock(&held.unique_name()).await;
+    let driver = context.drivers.get(&record.driver)?;
+    let _alone = context.drivers.lock(&record.unique_name()).await;
     let unpublish = v1::NodeUnpublishVolumeRequest {
-        volume_id: held.volume_handle.clone(),
+        volume_id: record.volume_handle.clone(),
         target_path: driver.path(&context.options.root_dir, &dir.join(TARGET)),
     };
     driver.driver.unpublish(unpublish).await.map_err(|error| format!("Unmounter.TearDownAt failed: {error}"))

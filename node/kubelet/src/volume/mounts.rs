@@ -85,7 +85,7 @@ fn has_propagation(path: &Path) -> bool {
 /// Whether the pod uses the claim of a volume read-only.
 fn is_read_only(pod: &Pod, volume: &str) -> bool {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    volumes.into_iter().any(|held| held.name == volume && claim::is_read_only(held))
+    volumes.into_iter().any(|it| it.name == volume && claim::is_read_only(it))
 }
 
 /// The file on the node that holds a container's termination message.

@@ -158,8 +158,8 @@ impl PayloadBuilder<'_> {
             self.downward(pod, node, source.items.as_deref().unwrap_or_default())
         } else {
             credential_paths(projection).try_for_each(|path| {
-                let held = credentials.iter().find(|credential| credential.path == *path);
-                self.add_credential(pod, path, held.ok_or_else(|| format!("no content for {path}"))?.text.as_bytes())
+                let current = credentials.iter().find(|credential| credential.path == *path);
+                self.add_credential(pod, path, current.ok_or_else(|| format!("no content for {path}"))?.text.as_bytes())
             })
         }
     }

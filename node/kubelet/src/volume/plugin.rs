@@ -16,7 +16,7 @@ use super::local::Local;
 use super::nfs::Nfs;
 use super::ownership::Policy;
 use super::usage::Usage;
-use super::{Error, Occasion};
+use super::{Error, Trigger};
 use crate::context::SharedContext;
 use crate::pod::PodKey;
 
@@ -87,7 +87,7 @@ pub(super) struct MountRequest<'a> {
     pub(super) record: PathBuf,
     /// The pod runs with the volume, which may have to be updated.
     pub(super) is_mounted: bool,
-    pub(super) occasion: Occasion,
+    pub(super) trigger: Trigger,
     pub(super) space: &'a Space,
 }
 

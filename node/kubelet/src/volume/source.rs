@@ -14,7 +14,7 @@ use skep_https::ClusterTrust;
 
 use super::payload::Credential;
 use super::plugin::{self, MountRequest};
-use super::{Error, Occasion};
+use super::{Error, Trigger};
 use crate::budget::Budget;
 use crate::cache::Kind;
 use crate::context::Context;
@@ -100,13 +100,13 @@ pub(super) async fn tokens(request: &MountRequest<'_>) -> Result<Vec<Credential>
     for wanted in wanted {
         let expiration_s = wanted.expiration_seconds.unwrap_or(EXPIRATION_S);
         let file = request.record.join(&wanted.path);
-        let held = match request.occasion {
+        let current = match request.trigger {
             // A restart does not wait for the API. The next update renews the token.
-            Occasion::Restart => std::fs::read_to_string(&file).ok(),
-            Occasion::Start | Occasion::Update => read_fresh_token(&file, expiration_s, Timestamp::now())
-                .filter(|held| !request.context.options.trust.borrow().is_stale_token(held.as_bytes())),
+            Trigger::Restart => std::fs::read_to_string(&file).ok(),
+            Trigger::Start | Trigger::Update => read_fresh_token(&file, expiration_s, Timestamp::now())
+                .filter(|it| !request.context.options.trust.borrow().is_stale_token(it.as_bytes())),
         };
-        let token = match held {
+        let token = match current {
             Some(token) => token,
             None => {
                 let created = create_token(request, wanted.audience.as_deref(), expiration_s).await;

@@ -85,18 +85,13 @@ impl Api {
     /// An object for which `fits` is true.
     pub(crate) fn find(&self, plural: &str, fits: impl Fn(&Value) -> bool) -> Option<Value> {
         let state = self.state.lock();
-        state
-            .objects
-            .iter()
-            .find(|((held, ..), object)| held == plural && fits(object))
-            .map(|(_, object)| object.clone())
+        state.objects.iter().find(|((it, ..), object)| it == plural && fits(object)).map(|(_, object)| object.clone())
     }
 
     /// All versions of an object.
     pub(crate) fn history(&self, plural: &str, name: &str) -> Vec<Value> {
         let state = self.state.lock();
-        let events =
-            state.log.iter().filter(|(held, event)| held == plural && event["object"]["metadata"]["name"] == name);
+        let events = state.log.iter().filter(|(it, event)| it == plural && event["object"]["metadata"]["name"] == name);
         events.map(|(_, event)| event["object"].clone()).collect()
     }
 
@@ -141,10 +136,10 @@ impl Api {
             };
         };
         let (key, _editing) = ((plural, namespace, name), self.editing.lock());
-        let Some(held) = self.get(&key.0, &key.1, &key.2) else { return not_found(&key) };
+        let Some(stored) = self.get(&key.0, &key.1, &key.2) else { return not_found(&key) };
         match parts.method {
             Method::PATCH => {
-                let mut object = held;
+                let mut object = stored;
                 merge(&mut object, serde_json::from_slice(&body).unwrap());
                 self.put(&key.0, object);
             }
@@ -161,7 +156,7 @@ impl Api {
     fn list(&self, plural: &str) -> Response<Body> {
         let state = self.state.lock();
         let items: Vec<&Value> =
-            state.objects.iter().filter(|((held, ..), _)| held == plural).map(|(_, object)| object).collect();
+            state.objects.iter().filter(|((it, ..), _)| it == plural).map(|(_, object)| object).collect();
         let revision = state.log.len().to_string();
         reply(
             StatusCode::OK,
@@ -183,7 +178,7 @@ impl Api {
                     let found = {
                         let state = api.state.lock();
                         let mut rest = state.log.iter().enumerate().skip(next);
-                        rest.find(|(_, (held, _))| *held == plural).map(|(at, (_, event))| (at, format!("{event}\n")))
+                        rest.find(|(_, (it, _))| *it == plural).map(|(at, (_, event))| (at, format!("{event}\n")))
                     };
                     let over = initial.filter(|end| found.as_ref().is_none_or(|(at, _)| at >= end));
                     let sent = match (over, found) {
@@ -233,10 +228,10 @@ fn merge(target: &mut Value, patch: Value) {
                 target.as_object_mut().unwrap().remove(&field);
             }
             Value::Array(new) if field == "conditions" => {
-                let mut held = target[&field].as_array().cloned().unwrap_or_default();
-                held.retain(|old| new.iter().all(|condition| condition["type"] != old["type"]));
-                held.extend(new.into_iter().filter(|condition| condition["$patch"].is_null()));
-                target[&field] = Value::Array(held);
+                let mut current = target[&field].as_array().cloned().unwrap_or_default();
+                current.retain(|old| new.iter().all(|condition| condition["type"] != old["type"]));
+                current.extend(new.into_iter().filter(|condition| condition["$patch"].is_null()));
+                target[&field] = Value::Array(current);
             }
             Value::Array(mut new) => {
                 new.retain(|element| element["$patch"].is_null());

@@ -108,7 +108,7 @@ fn pod(name: &str, script: &str, more: &Value) -> Value {
 
 fn condition(object: &Value, type_: &str) -> bool {
     let conditions = object["status"]["conditions"].as_array();
-    conditions.into_iter().flatten().any(|held| held["type"] == type_ && held["status"] == "True")
+    conditions.into_iter().flatten().any(|condition| condition["type"] == type_ && condition["status"] == "True")
 }
 
 fn state(object: &Value) -> &Value {
@@ -286,7 +286,10 @@ async fn running_pods_are_resized() {
     let refused = api.wait("the limit is refused", |api| {
         let pod = api.get("pods", "ns", "stays")?;
         let conditions = pod["status"]["conditions"].as_array()?;
-        conditions.iter().find(|held| held["type"] == "PodResizeInProgress" && held["reason"] == "Error").cloned()
+        conditions
+            .iter()
+            .find(|condition| condition["type"] == "PodResizeInProgress" && condition["reason"] == "Error")
+            .cloned()
     });
     let refused = refused.await;
     assert!(refused["message"].as_str().unwrap().contains("memory limit (4096) below current usage"), "{refused}");

@@ -175,11 +175,11 @@ impl State {
     /// After a panic, the model may be half updated. It is replaced by one like a new daemon's.
     fn lock(state: &Mutex<Self>, former: impl FnOnce() -> Vec<(u32, String)>) -> MutexGuard<'_, Self> {
         state.lock().unwrap_or_else(|poisoned| {
-            let mut held = poisoned.into_inner();
-            held.discarded.cancel();
-            *held = Self::new(former(), held.server.clone(), held.failsafe.clone(), held.attached.clone());
+            let mut guard = poisoned.into_inner();
+            guard.discarded.cancel();
+            *guard = Self::new(former(), guard.server.clone(), guard.failsafe.clone(), guard.attached.clone());
             state.clear_poison();
-            held
+            guard
         })
     }
 

@@ -55,9 +55,9 @@ pub(super) fn watch(
                     node.map_or(NodeState { eligible: true, ..NodeState::default() }, |node| super::read(&node))
                 }
             };
-            sender.send_if_modified(|held| {
-                let changed = held.as_ref() != Some(&now);
-                *held = Some(now);
+            sender.send_if_modified(|it| {
+                let changed = it.as_ref() != Some(&now);
+                *it = Some(now);
                 changed
             });
         }

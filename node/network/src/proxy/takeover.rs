@@ -140,7 +140,7 @@ impl Takeover {
                 }
             }
             if !matches!(event, Event::Init | Event::InitApply(_)) {
-                self.per_packet.send_if_modified(|held| held.replace(pods.clone()) != *held);
+                self.per_packet.send_if_modified(|it| it.replace(pods.clone()) != *it);
             }
         }
     }

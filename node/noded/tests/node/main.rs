@@ -178,9 +178,9 @@ async fn journey(place: &Place) {
         assert!(!dir.exists(), "{} is left", dir.display());
     }
     assert!(!skep_bpf::pin_dir(&place.name).exists());
-    let links = std::process::Command::new("ip").args(["-o", "link"]).output().unwrap();
-    let links = String::from_utf8(links.stdout).unwrap();
-    assert_eq!(links.lines().count(), 1, "{links}");
+    let interfaces = std::process::Command::new("ip").args(["-o", "link"]).output().unwrap();
+    let interfaces = String::from_utf8(interfaces.stdout).unwrap();
+    assert_eq!(interfaces.lines().count(), 1, "{interfaces}");
     assert_eq!(pod::containers_of(place.dir.path()), 0);
 }
 
@@ -216,7 +216,7 @@ async fn shown(place: &Place) {
     );
     let endpoints: Vec<v1::Endpoint> = fetch(&client, "endpoint", &[]).await.unwrap();
     assert_eq!(endpoints.len(), 2);
-    assert!(endpoints.iter().all(|one| one.link.starts_with("skp")), "{endpoints:?}");
+    assert!(endpoints.iter().all(|one| one.interface.starts_with("skp")), "{endpoints:?}");
     let programs: Vec<v1::Program> = fetch(&client, "prog", &[]).await.unwrap();
     let attached: Vec<&str> = programs.iter().map(|one| one.attached.as_str()).collect();
     assert!(attached.contains(&format!("cgroup connect4 {}", place.cgroup()).as_str()), "{attached:?}");

@@ -71,7 +71,7 @@ pub(crate) async fn a_connection_beyond_the_limit_evicts_an_idle_one() {
 pub(crate) async fn no_source_route_or_namespace_takes_all_requests() {
     let (mut proxy, mut backend) = (Proxy::start(json!({})).await, Backend::start(None).await);
     proxy.set_endpoints("a/web", &[backend.address]).await;
-    let (address, mut held) = (proxy.address, Vec::new());
+    let (address, mut open) = (proxy.address, Vec::new());
     let status =
         async |host| Client::connect_from(host, address).await.request("GET /", "", "").await[9..12].to_owned();
     for (host, object, count) in [(1, "a/1", LIMIT / 2), (2, "a/2", LIMIT / 4)] {
@@ -80,14 +80,14 @@ pub(crate) async fn no_source_route_or_namespace_takes_all_requests() {
             let mut client = Client::connect_from(host, address).await;
             client.write("GET /never HTTP/1.1\r\nhost: a.test\r\n\r\n").await;
             backend.seen.recv().await.unwrap();
-            held.push(client);
+            open.push(client);
         }
         assert_eq!([status(host).await, status(3).await], ["429", "503"], "{object}");
     }
     proxy.add(3, "b/1").await;
     assert_eq!(status(3).await, "200");
     assert_eq!(proxy.refusals("ingress_requests", "route").await, 2);
-    drop(held);
+    drop(open);
     proxy.add(4, "a/3").await;
     until(async || status(1).await == "200").await;
 }

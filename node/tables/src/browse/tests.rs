@@ -20,7 +20,10 @@ fn node() -> MapCopies {
         ("BACKENDS", map(["index", "addr", "service"], &[[0, 70, 1], [1, 71, 1], [2, 72, 1], [3, 73, 2]])),
         ("IDENTITIES", map(["addr", "after_identity", "after_namespace"], &[[70, 20, 30], [71, 21, 31]])),
         ("POLICY", map(["subject", "peer"], &[[20, 0], [21, 0], [22, 21], [23, 31], [24, 30]])),
-        ("TURNS", map(["turn", "service"], &(0..1_200).map(|turn| [turn, 1 + turn % 2]).collect::<Vec<_>>())),
+        (
+            "ROUND_ROBIN",
+            map(["position", "service"], &(0..1_200).map(|position| [position, 1 + position % 2]).collect::<Vec<_>>()),
+        ),
     ];
     MapCopies::of(&MapCopies(maps.map(|(name, map)| (name.to_owned(), map)).into())).unwrap()
 }
@@ -37,7 +40,7 @@ fn a_service_leads_to_its_current_backends_and_their_policy_rows() {
 #[test]
 fn a_search_covers_names_and_all_pages() {
     let page = |search, offset| {
-        let page = browse(&node(), &Selection { map: "TURNS", service: "", search, offset }).unwrap();
+        let page = browse(&node(), &Selection { map: "ROUND_ROBIN", service: "", search, offset }).unwrap();
         (page.matched, page.entries.len(), page.entries[0].values[0].parse::<u32>().unwrap())
     };
     assert_eq!(page("", 0), (1_200, PAGE_ENTRIES_MAX, 0));
@@ -51,8 +54,8 @@ fn a_damaged_copy_is_refused() {
         [|it| it.fields[1].count = u32::MAX, |it| it.fields[1].offset = 0, |it| it.entries.push_str("0é")];
     for damage in damages {
         let mut maps = node();
-        damage(maps.0.get_mut("TURNS").unwrap());
-        assert!(browse(&maps, &Selection { map: "TURNS", ..Selection::default() }).is_err());
+        damage(maps.0.get_mut("ROUND_ROBIN").unwrap());
+        assert!(browse(&maps, &Selection { map: "ROUND_ROBIN", ..Selection::default() }).is_err());
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use skep_abi::{Backend, MaglevRow};
-use skep_netmodel::{gcd, turns, turns_size};
+use skep_netmodel::{gcd, round_robin_size, weighted_round_robin};
 
 use super::copies::Copies;
 use crate::balancing::table_rows;
@@ -39,7 +39,7 @@ pub(super) struct Slots {
 impl Scale {
     /// The scale for a list of `len` rows. `former` stays if it can, as a change needs a new table.
     pub(super) fn choose(former: Option<Self>, weights: &Weights, len: usize) -> Self {
-        let size = u64::from(turns_size(len));
+        let size = u64::from(round_robin_size(len));
         let total: u64 = weights.iter().map(|(weight, count)| u64::from(*weight) * count).sum();
         let unit = weights.keys().copied().fold(0, gcd).max(1);
         let (least, most) = (size - size / 4, size + size / 4);
@@ -74,7 +74,7 @@ impl Slots {
     pub(super) fn fill(&mut self, scale: Scale, active: &[Backend]) {
         let counts = Vec::from_iter(active.iter().map(|row| scale.slots(row.weight)));
         self.scale = Some(scale);
-        self.owners = turns(&counts).take(counts.iter().copied().map(usize::from).sum()).collect();
+        self.owners = weighted_round_robin(&counts).take(counts.iter().copied().map(usize::from).sum()).collect();
         self.by_owner = self.owners.iter().copied().zip(0..).collect();
         self.copies.touch_all();
     }

@@ -298,7 +298,7 @@ fn maglev_tables_are_written_only_for_external_clients() {
     let mut damaged = kernel.dump();
     damaged.tables[7].0[1] ^= 1;
     assert_eq!(
-        crate::verify_services([&maglev(true, &[5, 6])], &damaged)[0].held.split(" by ").last(),
+        crate::verify_services([&maglev(true, &[5, 6])], &damaged)[0].actual.split(" by ").last(),
         Some("251 slots of another list")
     );
 

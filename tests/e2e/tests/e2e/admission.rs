@@ -49,8 +49,8 @@ fn a_quota_refuses_the_third_pod_and_a_level_the_privileged_one() -> anyhow::Res
     test.with_file("create", &binding, &["--raw", "/api/v1/namespaces/small/bindings"])?;
     assert_eq!(kubectl(&["get", "pod", "three", "-n", "small", "-o", "jsonpath={.spec.nodeName}"])?, node);
     test.apply(CLAIM)?;
-    let held = kubectl(&["get", "pvc", "data", "-n", "small", "-o", "jsonpath={.metadata.finalizers}"])?;
-    assert_eq!(held, r#"["kubernetes.io/pvc-protection"]"#);
+    let current = kubectl(&["get", "pvc", "data", "-n", "small", "-o", "jsonpath={.metadata.finalizers}"])?;
+    assert_eq!(current, r#"["kubernetes.io/pvc-protection"]"#);
     kubectl(&["delete", "pvc", "data", "-n", "small", "--timeout=60s"])?;
     let counted = kubectl(&["get", "--raw", "/metrics"])?;
     let mut posts = counted.lines().filter(|line| line.starts_with(r#"apiserver_request_total{verb="POST""#));

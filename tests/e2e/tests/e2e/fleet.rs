@@ -51,8 +51,7 @@ fn wait_for_agreement(test: &TestFleet) -> Result<()> {
 fn renamed_archive(name: &str) -> Result<NamedTempFile> {
     let directory = std::env::var_os("SKEP_IMAGES").context("SKEP_IMAGES is not set: run ./x test")?;
     let mut bytes = fs::read(Path::new(&directory).join("skep-echo-v2.tar"))?;
-    let at =
-        bytes.windows(name.len()).position(|held| held == b"skep-echo:v2").context("the archive has another name")?;
+    let at = bytes.windows(name.len()).position(|it| it == b"skep-echo:v2").context("the archive has another name")?;
     bytes[at..at + name.len()].copy_from_slice(name.as_bytes());
     let file = NamedTempFile::new()?;
     fs::write(file.path(), bytes)?;

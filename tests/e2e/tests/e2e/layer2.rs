@@ -79,7 +79,7 @@ fn another_node_takes_the_addresses_of_one_that_fails() -> Result<()> {
         Process::spawn(httpd.args(["httpd", "-f", "-p", &format!("{ROUTER}:80"), "-h"]).arg(dir.path()), WITHIN)?;
 
     let holders = ["leases", "-n", "kube-node-lease", "-l", "skep.io/address-election", "--no-headers"];
-    let held_by = |test: &TestFleet, node: &str| {
+    let owned_by = |test: &TestFleet, node: &str| {
         test.wait_for(&holders, |rows| {
             rows.lines().filter(|row| row.starts_with("address.") && row.contains(node)).count() == 3
         })
@@ -100,7 +100,7 @@ fn another_node_takes_the_addresses_of_one_that_fails() -> Result<()> {
     test.fleet.kubectl(&["label", "node", &first, "edge=yes"])?;
     test.apply(&[&echo("echo", &inner, ""), OBJECTS].concat())?;
     wait_ready(&test, &["echo", "client"])?;
-    held_by(&test, &first)?;
+    owned_by(&test, &first)?;
     answers(WEB[0], ROUTER)?;
     answers(WEB[1], "fd00:18::fe")?;
     leaves_as(&test, EGRESS)?;
@@ -132,7 +132,7 @@ fn another_node_takes_the_addresses_of_one_that_fails() -> Result<()> {
         .with_context(|| test.fleet.node_log(&second))?;
     answers(WEB[0], ROUTER)?;
     println!("a client has lost at most {:?}", failed.elapsed());
-    held_by(&test, &second)?;
+    owned_by(&test, &second)?;
     answers(WEB[1], "fd00:18::fe")?;
     leaves_as(&test, EGRESS)?;
 

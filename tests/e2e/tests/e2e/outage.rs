@@ -98,8 +98,8 @@ fn a_pod_with_every_kind_of_reference_restarts_without_the_api() -> Result<()> {
     test.apply(&objects.replace("@OUT@", &out.path().to_string_lossy()))?;
     signer.issue(|args| test.fleet.kubectl(args))?;
     expect_start(&test, &seen, "of the new pod", 1)?;
-    let held = format!("pods: 1, Secrets: 5, ConfigMaps: {}, RuntimeClasses: 1", MANY + 5);
-    wait_for_status(&test, &["up to date", &held])?;
+    let current = format!("pods: 1, Secrets: 5, ConfigMaps: {}, RuntimeClasses: 1", MANY + 5);
+    wait_for_status(&test, &["up to date", &current])?;
 
     change_values(&test, 2)?;
     test.fleet.isolate(NODE)?;
@@ -118,7 +118,7 @@ fn a_pod_with_every_kind_of_reference_restarts_without_the_api() -> Result<()> {
     kill_sandbox(&test)?;
     fs::remove_file(&seen)?;
     expect_start(&test, &seen, "in a new sandbox", 2)?;
-    wait_for_status(&test, &["serving without the API", "s old", &held])?;
+    wait_for_status(&test, &["serving without the API", "s old", &current])?;
     assert_eq!(files_with(&dir, "Secret-volume-2")?, "", "a Secret is on disk");
     assert_ne!(files_with(&dir, "ConfigMap-volume-2")?, "", "the search finds files on disk");
 

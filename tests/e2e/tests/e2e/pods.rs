@@ -46,10 +46,10 @@ impl Case {
         let ended = BTreeMap::from([("/status/phase".to_owned(), json!("Succeeded"))]);
         let shows = if self.shows.is_empty() { &ended } else { &self.shows };
         shows.iter().find_map(|(pointer, wanted)| {
-            let held = pod.pointer(pointer).unwrap_or(&Value::Null);
+            let value = pod.pointer(pointer).unwrap_or(&Value::Null);
             let least = wanted.as_str().and_then(|text| text.strip_suffix('+')).and_then(|text| text.parse().ok());
-            let enough = least.is_some_and(|least: u64| held.as_u64() >= Some(least));
-            (held != wanted && !enough).then(|| format!("{} has {pointer} {held}, not {wanted}", self.name))
+            let enough = least.is_some_and(|least: u64| value.as_u64() >= Some(least));
+            (value != wanted && !enough).then(|| format!("{} has {pointer} {value}, not {wanted}", self.name))
         })
     }
 }

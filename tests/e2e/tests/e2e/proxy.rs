@@ -324,7 +324,7 @@ fn the_service_proxy_serves_a_cluster_of_others() -> Result<()> {
     assert_eq!(stock.call_from_outside(30_080)?, answer("pod0", CLIENT_IP));
     wait_until("the kernel tables to converge", WITHIN, || Ok(stock.net(&["verify"]).is_ok()))?;
 
-    both_families_are_served_at_a_link_that_comes_later(&stock)?;
+    both_families_are_served_at_a_interface_that_comes_later(&stock)?;
     let listed = |stock: &Stock| Ok::<_, anyhow::Error>(stock.net(&["service", "list"])?.contains("default/web"));
     for label in ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"] {
         stock.kubectl(&["label", "service", "web", &format!("{label}=other")])?;
@@ -348,7 +348,7 @@ fn the_service_proxy_serves_a_cluster_of_others() -> Result<()> {
     Ok(())
 }
 
-fn both_families_are_served_at_a_link_that_comes_later(stock: &Stock) -> Result<()> {
+fn both_families_are_served_at_a_interface_that_comes_later(stock: &Stock) -> Result<()> {
     let answer = |name: &str, peer: &str| (name.to_owned(), peer.to_owned());
     stock.apply(SERVICE6)?;
     wait_until("an answer over IPv6", WITHIN, || Ok(stock.call(&stock.node, VIP6, 80).is_ok()))?;

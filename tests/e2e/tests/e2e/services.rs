@@ -167,7 +167,7 @@ fn endpoints_follow_the_pods(test: &TestFleet) -> Result<()> {
         "multi",
         "{selector: {app: multi}, ports: [{name: a, port: 80, targetPort: a}, {name: b, port: 81, targetPort: b}]}",
     ))?;
-    let held = |test: &TestFleet| -> Result<BTreeSet<String>> {
+    let current = |test: &TestFleet| -> Result<BTreeSet<String>> {
         let path = "{range .subsets[*]}{range .addresses[*]}{.targetRef.name}{end}:{range .ports[*]}{.name}={.port} {end}{end}";
         let text = get(test, "endpoints multi", path)?;
         Ok(text.split_whitespace().map(str::to_owned).collect())
@@ -176,10 +176,10 @@ fn endpoints_follow_the_pods(test: &TestFleet) -> Result<()> {
         let expected: BTreeSet<String> = expected.iter().map(|&one| one.to_owned()).collect();
         let mut last = BTreeSet::new();
         let waited = wait_until("the Endpoints of the Service", WITHIN, || {
-            last = held(test)?;
+            last = current(test)?;
             Ok(last == expected)
         });
-        waited.with_context(|| format!("{expected:?} expected, held {last:?}"))
+        waited.with_context(|| format!("{expected:?} expected, found {last:?}"))
     };
     wait_for(&[])?;
     let of = |name: &str, port: &str| pod(name, NODES[0], "multi", &format!("{{name: {port}, containerPort: 8080}}"));
@@ -248,8 +248,8 @@ fn a_service_turns_into_another_kind(test: &TestFleet) -> Result<()> {
     for kind in ["ClusterIP", "NodePort"] {
         let ports = json!([{"port": 80, "targetPort": 8080}]);
         change(&json!({"type": kind, "externalName": null, "selector": {"app": "both"}, "ports": ports}))?;
-        let held = addresses()?;
-        let (vip, port) = held.split_once(' ').context("an address and a port")?;
+        let current = addresses()?;
+        let (vip, port) = current.split_once(' ').context("an address and a port")?;
         let mut asks = vec![over_http(vip, 80)];
         if kind == "NodePort" {
             for node in NODES {
@@ -271,8 +271,8 @@ fn many_services_have_endpoints_soon(test: &TestFleet) -> Result<()> {
     let path = "{range .items[*]}{.metadata.labels.kubernetes\\.io/service-name}={.endpoints[*].addresses[0]} {end}";
     wait_until("the endpoints of all", SOON, || {
         let slices = get(test, "endpointslices", path)?;
-        let held = slices.split(' ').filter_map(|slice| slice.split_once('='));
-        Ok(held.filter(|(name, address)| name.starts_with("soon-") && !address.is_empty()).count() == MANY)
+        let current = slices.split(' ').filter_map(|slice| slice.split_once('='));
+        Ok(current.filter(|(name, address)| name.starts_with("soon-") && !address.is_empty()).count() == MANY)
     })
 }
 

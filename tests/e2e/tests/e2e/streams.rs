@@ -199,9 +199,9 @@ fn ports_are_forwarded_and_requests_proxied() -> Result<()> {
             assert!(pods.contains(&get(address, "/name")?));
         }
         // Several connections at once, each of which ends separately.
-        let held = TcpStream::connect(address)?;
+        let connection = TcpStream::connect(address)?;
         assert!(pods.contains(&get(address, "/name")?));
-        drop(held);
+        drop(connection);
         assert!(pods.contains(&get(address, "/name")?));
     }
 

@@ -108,14 +108,14 @@ fn a_client_keeps_the_backend_of_its_hash_unless_that_is_ejected() {
 /// The numbers in `CONNECTIONS`, and those of a count, by the backends' order.
 fn counts(cluster: &Cluster) -> [Vec<usize>; 2] {
     let kernel = cluster.nodes[0].datapath().inspect();
-    let held = kernel.entries("CONNECTIONS").unwrap().unwrap();
+    let current = kernel.entries("CONNECTIONS").unwrap().unwrap();
     let open = kernel.open_connections(&[cluster.pod(0, 0).attachment.netns.clone()]).unwrap();
     let open: BTreeMap<_, _> = open.into_values().flatten().collect();
     let ends = || cluster.nodes[1].pods.iter().map(|pod| SocketAddr::new(pod.addresses[0], POD_PORT));
-    let held = |end| {
-        held.iter().find(|row| row.key.starts_with(&format!("{end} "))).map_or(0, |row| row.value.parse().unwrap())
+    let current = |end| {
+        current.iter().find(|row| row.key.starts_with(&format!("{end} "))).map_or(0, |row| row.value.parse().unwrap())
     };
-    [ends().map(held).collect(), ends().map(|end| open.get(&end).map_or(0, |open| open.all as usize)).collect()]
+    [ends().map(current).collect(), ends().map(|end| open.get(&end).map_or(0, |open| open.all as usize)).collect()]
 }
 
 /// Closes a connection, and waits until the server has closed it too.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
 use skep_abi::Metric;
 use skep_netmodel::RoutingMode::{Native, Vxlan};
-use skep_netns::{Cluster, LINK, OUTSIDE, OUTSIDE_V6, Setup, call, call_at, there_and_back, write_sysctl};
+use skep_netns::{Cluster, INTERFACE, OUTSIDE, OUTSIDE_V6, Setup, call, call_at, there_and_back, write_sysctl};
 use skep_testkit::{Netns, wait_until};
 
 use crate::announce::{ADDRESSES, serve};
@@ -17,12 +17,12 @@ const GSO_MAX_SIZE: u32 = 180_000;
 
 /// Raises the GSO limits of an interface. Older versions of `ip` cannot set that of IPv4. False if
 /// the kernel refuses.
-fn allow_big_packets(netns: &Netns, link: &str) -> bool {
+fn allow_big_packets(netns: &Netns, interface: &str) -> bool {
     const IFLA_GSO_MAX_SIZE: u32 = 41;
     const IFLA_GSO_IPV4_MAX_SIZE: u32 = 63;
     let set = || {
         let kind = u32::from(libc::RTM_SETLINK) | ((libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u32) << 16;
-        let (header, interface) = ([48, kind, 0, 0], [0, nix::net::if_::if_nametoindex(link).unwrap(), 0, 0]);
+        let (header, interface) = ([48, kind, 0, 0], [0, nix::net::if_::if_nametoindex(interface).unwrap(), 0, 0]);
         let sizes = [IFLA_GSO_MAX_SIZE << 16 | 8, GSO_MAX_SIZE, IFLA_GSO_IPV4_MAX_SIZE << 16 | 8, GSO_MAX_SIZE];
         let request: Vec<u8> = [header, interface, sizes].concat().into_iter().flat_map(u32::to_le_bytes).collect();
         let netlink = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, None).unwrap();
@@ -58,9 +58,9 @@ fn big_tcp_packets_are_forwarded_and_translated() {
         if routing == Vxlan && !cluster.nodes.iter().all(|node| allow_big_packets(&node.netns, skep_cni::OVERLAY)) {
             return eprintln!("only native routing was tested: this kernel, like Linux 6.12, has no BIG TCP for VXLAN");
         }
-        assert!(allow_big_packets(&cluster.outside, LINK));
+        assert!(allow_big_packets(&cluster.outside, INTERFACE));
         for node in &cluster.nodes {
-            assert!(allow_big_packets(&node.netns, LINK) && allow_big_packets(&node.pods[0].netns, "eth0"));
+            assert!(allow_big_packets(&node.netns, INTERFACE) && allow_big_packets(&node.pods[0].netns, "eth0"));
             serve(node, &[cluster.pod(0, 0)], false);
         }
         enter_at(&cluster, 1);

@@ -1,7 +1,7 @@
 //! tc filters in place of tcx, as on kernels before 6.6.
 
 use skep_netmodel::RoutingMode;
-use skep_netns::{Cluster, LINK, Member, OUTSIDE, Setup, call, there_and_back};
+use skep_netns::{Cluster, INTERFACE, Member, OUTSIDE, Setup, call, there_and_back};
 use skep_testkit::cluster::read;
 
 fn cluster() -> Cluster {
@@ -29,10 +29,10 @@ fn filters_outlive_the_daemon_and_are_replaced_repaired_and_removed() {
     call(pod, OUTSIDE).unwrap();
     cluster.nodes[0].revive_with(|_| {}).unwrap();
     let node = &cluster.nodes[0];
-    let filters = || tc(node, &format!("filter show dev {LINK} egress")).matches("direct-action").count();
+    let filters = || tc(node, &format!("filter show dev {INTERFACE} egress")).matches("direct-action").count();
     assert_eq!((filters(), differences(node)), (1, 0));
 
-    tc(node, &format!("qdisc del dev {LINK} clsact"));
+    tc(node, &format!("qdisc del dev {INTERFACE} clsact"));
     assert_eq!(differences(node), 2);
     node.netns.enter(|| node.datapath().repair_programs()).unwrap().unwrap();
     streams.iter_mut().for_each(|stream| there_and_back(stream, 100_000));
@@ -47,9 +47,9 @@ fn filters_outlive_the_daemon_and_are_replaced_repaired_and_removed() {
 fn an_interface_with_the_ingress_qdisc_is_refused() {
     let cluster = cluster();
     let node = &cluster.nodes[0];
-    tc(node, &format!("qdisc del dev {LINK} clsact"));
-    tc(node, &format!("qdisc add dev {LINK} ingress"));
+    tc(node, &format!("qdisc del dev {INTERFACE} clsact"));
+    tc(node, &format!("qdisc add dev {INTERFACE} ingress"));
     let error = node.netns.enter(|| node.datapath().repair_programs()).unwrap().unwrap_err().to_string();
     assert!(error.contains("tc qdisc del dev uplink ingress"), "{error}");
-    assert_eq!(tc(node, &format!("filter show dev {LINK} ingress")), "");
+    assert_eq!(tc(node, &format!("filter show dev {INTERFACE} ingress")), "");
 }

@@ -85,7 +85,7 @@ fn the_socket_of_another_cnis_pod_follows() {
     let pins = cluster.nodes[0].pin_dir().join("links");
     std::fs::hard_link(pins.join(format!("pod_{}", pod.attachment.host_ifindex)), pins.join("kept")).unwrap();
     datapath.remove_endpoint(&pod.addresses).unwrap();
-    datapath.detach_pod_link(pod.attachment.host_ifindex).unwrap();
+    datapath.detach_pod_interface(pod.attachment.host_ifindex).unwrap();
     follow(&cluster, &pod.netns, &frontends(&cluster));
 }
 

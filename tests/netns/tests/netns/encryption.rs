@@ -28,11 +28,11 @@ fn sync(cluster: &Cluster) -> Vec<usize> {
     };
     let (specs, mut used): (Vec<NodeSpec>, _) = (cluster.nodes.iter().map(spec).collect(), Vec::new());
     for (node, own) in cluster.nodes.iter().zip(&specs) {
-        let (held, remotes) = (status(node), plan_routing(&specs, &own.name, Vxlan, &[]).remotes);
+        let (current, remotes) = (status(node), plan_routing(&specs, &own.name, Vxlan, &[]).remotes);
         let has_handshake =
-            |device: usize, key: &str| held.peers[device].get(key).is_some_and(|it| it.handshake.is_some());
+            |device: usize, key: &str| current.peers[device].get(key).is_some_and(|it| it.handshake.is_some());
         let spec = plan_wireguard(&own.keys, &specs, &remotes, has_handshake, |_| true);
-        assert!(cluster.block_on(devices(node).apply(&spec, &held)).unwrap().is_empty());
+        assert!(cluster.block_on(devices(node).apply(&spec, &current)).unwrap().is_empty());
         own.addresses
             .iter()
             .for_each(|own| cluster.block_on(devices(node).ensure_rule(*own, TUNNEL_PORT, true)).unwrap());

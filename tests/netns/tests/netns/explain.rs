@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_abi::{PROTO_ICMP, PROTO_TCP, PROTO_UDP};
-use skep_bpf::{Explainer, Explanation, Question, Surroundings, Verdict};
+use skep_bpf::{ExplainContext, Explainer, Explanation, Question, Verdict};
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
 use skep_netmodel::{Algorithm, Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
 use skep_netns::{Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, backend, cluster_ip, node_port, service};
@@ -95,7 +95,7 @@ fn connect(to: SocketAddr, udp: bool) -> Seen {
 /// A cluster with what `skep net explain` needs.
 struct Stage {
     cluster: Cluster,
-    around: Surroundings,
+    around: ExplainContext,
 }
 
 impl Stage {
@@ -109,7 +109,7 @@ impl Stage {
         }
         let pods = cluster.nodes.iter().flat_map(|node| &node.pods);
         let netns = pods.flat_map(|pod| pod.addresses.map(|address| (address, pod.netns.path()))).collect();
-        Self { cluster, around: Surroundings { netns, policies: None } }
+        Self { cluster, around: ExplainContext { netns, policies: None } }
     }
 
     fn caller(&self, caller: Caller) -> &Netns {

@@ -8,7 +8,7 @@ use skep_abi::{
     BACKEND_TERMINATING, BACKENDS, Backend, Be16, ENDPOINTS, Endpoint, IPCACHE, Ip, PROTO_TCP, PrefixKey,
     SCOPE_EXTERNAL, SVC, SvcKey,
 };
-use skep_bpf::{Explainer, Explanation, Question, Surroundings, Verdict};
+use skep_bpf::{ExplainContext, Explainer, Explanation, Question, Verdict};
 use skep_netmodel::{Change, Protocol, ServiceSpec};
 use skep_netns::{
     Cluster, POD_PORT, Setup, World, backend, call_tcp, cluster_ip, delete_element, detach, drop_all, let_all_connect,
@@ -26,14 +26,14 @@ const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 struct Stage {
     world: World,
     web: Arc<ServiceSpec>,
-    around: Surroundings,
+    around: ExplainContext,
 }
 
 impl Stage {
     fn new() -> Self {
         let world = World::new(2);
         let netns = world.pods.iter().map(|pod| (pod.address.into(), pod.netns.path())).collect();
-        let around = Surroundings { netns, policies: None };
+        let around = ExplainContext { netns, policies: None };
         let web = spec(&[backend(world.pods[1].address, POD_PORT)]);
         let stage = Self { world, web, around };
         stage.set(&stage.web);
@@ -67,7 +67,7 @@ impl Stage {
         let mut found = kernel.verify_services([self.web.as_ref()]).unwrap();
         found.extend(self.world.node.enter(|| kernel.verify_programs().unwrap()).unwrap());
         found.extend(self.world.datapath().verify_sockets().unwrap());
-        found.into_iter().map(|one| format!("{} {} [{}] [{}]", one.table, one.key, one.desired, one.held)).collect()
+        found.into_iter().map(|one| format!("{} {} [{}] [{}]", one.table, one.key, one.desired, one.actual)).collect()
     }
 
     fn repair(&self) {
@@ -127,14 +127,14 @@ fn a_missing_row() {
 #[test]
 fn a_stale_row() {
     let stage = Stage::new();
-    let (row, held) = row(&stage);
+    let (row, backend) = row(&stage);
     // The address of a pod that is gone.
-    let gone = Backend { addr: Ipv4Addr::new(10, 42, 0, 99).into(), ..held };
+    let gone = Backend { addr: Ipv4Addr::new(10, 42, 0, 99).into(), ..backend };
     write_element(stage.world.pin_dir(), &BACKENDS, &row, &gone).unwrap();
     let answer = stage.finds("10.42.0.99:8080", "the host stack has no route from 10.42.0.2 to 10.42.0.99");
     assert_eq!(answer.outcome.reason, "no_route");
     stage.repair();
-    let terminating = Backend { flags: BACKEND_TERMINATING, ..held };
+    let terminating = Backend { flags: BACKEND_TERMINATING, ..backend };
     write_element(stage.world.pin_dir(), &BACKENDS, &self::row(&stage).0, &terminating).unwrap();
     assert!(stage.verify()[0].contains("10.42.0.3:8080 terminating"));
     stage.repair();
@@ -143,22 +143,30 @@ fn a_stale_row() {
 #[test]
 fn a_wrong_row() {
     let stage = Stage::new();
-    let (row, held) = row(&stage);
-    write_element(stage.world.pin_dir(), &BACKENDS, &row, &Backend { port: Be16::new(81), ..held }).unwrap();
+    let (row, backend) = row(&stage);
+    write_element(stage.world.pin_dir(), &BACKENDS, &row, &Backend { port: Be16::new(81), ..backend }).unwrap();
     let answer = stage.finds("10.42.0.3:81", "no process listens on port 81/TCP, so the connection is refused");
     assert_eq!((answer.outcome.verdict, answer.outcome.reason.as_str()), (Verdict::Refused, "not_listening"));
     stage.repair();
 }
 
 #[test]
-fn a_pod_behind_another_link() {
+fn a_pod_behind_another_interface() {
     let stage = Stage::new();
     let kernel = stage.world.datapath().inspect();
-    let held = kernel.endpoints().unwrap().into_iter().find(|row| row.address == stage.world.pods[0].address).unwrap();
-    let (host_mac, pod_mac) = (held.host_mac, held.pod_mac);
-    let wrong =
-        Endpoint { namespace: 0, ifindex: held.ifindex + 100, id: held.id, host_mac, pod_mac, flags: 0, netns: 0 };
-    write_element(stage.world.pin_dir(), &ENDPOINTS, &Ip::from(held.address), &wrong).unwrap();
+    let current =
+        kernel.endpoints().unwrap().into_iter().find(|row| row.address == stage.world.pods[0].address).unwrap();
+    let (host_mac, pod_mac) = (current.host_mac, current.pod_mac);
+    let wrong = Endpoint {
+        namespace: 0,
+        ifindex: current.ifindex + 100,
+        id: current.id,
+        host_mac,
+        pod_mac,
+        flags: 0,
+        netns: 0,
+    };
+    write_element(stage.world.pin_dir(), &ENDPOINTS, &Ip::from(current.address), &wrong).unwrap();
     assert!(stage.verify().iter().any(|text| text.starts_with("PROGRAMS tc")), "{:?}", stage.verify());
     stage.world.adopt_pod(0).unwrap();
     stage.repair();
@@ -167,8 +175,8 @@ fn a_pod_behind_another_link() {
 #[test]
 fn a_foreign_program() {
     let stage = Stage::new();
-    let link = stage.world.pods[0].ifindex;
-    let foreign = stage.world.node.enter(|| drop_all(link).unwrap()).unwrap();
+    let ifindex = stage.world.pods[0].ifindex;
+    let foreign = stage.world.node.enter(|| drop_all(ifindex).unwrap()).unwrap();
     stage.finds("PROGRAMS tc ingress test/pod0", "is not Skep's and runs before pod_egress: it may drop anything");
     let found = stage.verify();
     assert!(found[0].contains("firewall (id "), "{found:?}");
@@ -213,7 +221,7 @@ fn a_missing_prefix_of_another_node() {
     let key = PrefixKey { bits: Ip::MAPPED_BITS + 24, addr: Ipv4Addr::new(10, 42, 2, 0).into() };
     delete_element(node.pin_dir(), &IPCACHE, &key).unwrap();
     let found = node.datapath().verify_remotes().unwrap();
-    assert_eq!((found.len(), found[0].key.as_str(), found[0].held.as_str()), (1, "10.42.2.0/24", ""));
+    assert_eq!((found.len(), found[0].key.as_str(), found[0].actual.as_str()), (1, "10.42.2.0/24", ""));
     node.datapath().repair_remotes().unwrap();
     assert_eq!(node.datapath().verify_remotes().unwrap(), []);
 }

@@ -34,11 +34,11 @@ fn no_packet_breaks_a_program_and_no_spoofed_one_leaves_a_pod() {
     let macs = [attachment.pod_mac.0, attachment.host_mac.0];
     let from_pod = Ends { macs, addresses, ports: vec![POD_PORT, 53, 32_768, 61_000] };
     let to_pod = Ends { macs: [macs[1], macs[0]], ..from_pod.clone() };
-    let link = attachment.host_ifindex;
+    let ifindex = attachment.host_ifindex;
     let uplink = node.netns.enter(|| nix::net::if_::if_nametoindex("uplink").unwrap()).unwrap();
     let programs = [
-        (format!("pod_{link}"), attachment.host_ifname.as_str(), &from_pod),
-        (format!("podin_{link}"), attachment.host_ifname.as_str(), &to_pod),
+        (format!("pod_{ifindex}"), attachment.host_ifname.as_str(), &from_pod),
+        (format!("podin_{ifindex}"), attachment.host_ifname.as_str(), &to_pod),
         (format!("host_ingress_{uplink}"), "uplink", &to_pod),
         (format!("host_egress_{uplink}"), "uplink", &from_pod),
         ("overlay_ingress".to_owned(), skep_cni::OVERLAY, &to_pod),
@@ -95,11 +95,11 @@ fn foresee(program: &str, node: &Member, packet: &[u8]) -> Option<i32> {
         return Some(DROP);
     }
     let from_pod = program.starts_with("pod_");
-    let from_link = program.starts_with("host_ingress");
+    let from_interface = program.starts_with("host_ingress");
     let is_tagged = matches!(packet.get(12..14), Some([0x81, 0x00] | [0x88, 0xa8]));
     let header = match IpHeader::parse(packet) {
         Err(_) => return Some(DROP),
-        Ok(None) => return Some(if from_pod || (from_link && is_tagged) { DROP } else { NEXT }),
+        Ok(None) => return Some(if from_pod || (from_interface && is_tagged) { DROP } else { NEXT }),
         Ok(Some(header)) => header,
     };
     let is_of = |pod: &skep_netns::MemberPod, ip: &Ip| pod.addresses.iter().any(|own| Ip::from(*own) == *ip);
@@ -117,7 +117,7 @@ fn foresee(program: &str, node: &Member, packet: &[u8]) -> Option<i32> {
         }
     }
     let source = IpAddr::from(header.src);
-    if from_link && POD_RANGES.iter().any(|range| range.parse::<ipnet::IpNet>().unwrap().contains(&source)) {
+    if from_interface && POD_RANGES.iter().any(|range| range.parse::<ipnet::IpNet>().unwrap().contains(&source)) {
         return Some(DROP);
     }
     if program.starts_with("host_egress") {
@@ -126,7 +126,7 @@ fn foresee(program: &str, node: &Member, packet: &[u8]) -> Option<i32> {
     }
     let has_hop = header.hops() > 1;
     // A fragment of a tracked flow waits for the first one.
-    let may_wait = from_link && header.part == skep_logic::Part::Later;
+    let may_wait = from_interface && header.part == skep_logic::Part::Later;
     (is_local(&header.dst) && !may_wait).then_some(if has_hop { REDIRECT } else { NEXT })
 }
 

@@ -32,22 +32,22 @@ fn lengthen(world: &World, map: &str) {
     let [create, lookup, update, next_key, pin_map, get, inspect] = [0, 1, 2, 4, 6, 7, 15];
     let pin = world.pin_dir().join("maps").join(map);
     let path = CString::new(pin.to_str().unwrap()).unwrap();
-    let held = bpf(get, &[path.as_ptr() as u64, 0]).unwrap();
+    let fd = bpf(get, &[path.as_ptr() as u64, 0]).unwrap();
     let mut info = [0u32; 6];
-    bpf(inspect, &[held | (size_of_val(&info) as u64) << 32, info.as_mut_ptr() as u64]).unwrap();
+    bpf(inspect, &[fd | (size_of_val(&info) as u64) << 32, info.as_mut_ptr() as u64]).unwrap();
     let [kind, _, key_size, value_size, entries, flags] = info.map(u64::from);
     let value_size = value_size as usize + MORE;
     let longer = bpf(create, &[kind | key_size << 32, value_size as u64 | entries << 32, flags]).unwrap();
     let (mut key, mut value) = (vec![0u8; key_size as usize], vec![7u8; value_size]);
     let mut last = 0;
-    while bpf(next_key, &[held, last, key.as_mut_ptr() as u64]).is_ok() {
+    while bpf(next_key, &[fd, last, key.as_mut_ptr() as u64]).is_ok() {
         last = key.as_ptr() as u64;
-        bpf(lookup, &[held, last, value.as_mut_ptr() as u64, 0]).unwrap();
+        bpf(lookup, &[fd, last, value.as_mut_ptr() as u64, 0]).unwrap();
         bpf(update, &[longer, last, value.as_ptr() as u64, 0]).unwrap();
     }
     std::fs::remove_file(&pin).unwrap();
     bpf(pin_map, &[path.as_ptr() as u64, longer]).unwrap();
-    for map in [held, longer] {
+    for map in [fd, longer] {
         // SAFETY: the descriptors are from above, and nothing else owns them.
         unsafe { libc::close(map as i32) };
     }
@@ -86,9 +86,9 @@ fn programs_switch_to_migrated_maps_once_they_are_populated() {
     }
     // A program that is pinned under an unknown name must be detached.
     let links = world.pin_dir().join("links");
-    let at_link = std::fs::read_dir(&links).unwrap().map(|entry| entry.unwrap().path());
-    let mut at_link = at_link.filter(|path| path.to_string_lossy().contains("/host_ingress"));
-    std::fs::rename(at_link.next().unwrap(), links.join("from_outside")).unwrap();
+    let at_interface = std::fs::read_dir(&links).unwrap().map(|entry| entry.unwrap().path());
+    let mut at_interface = at_interface.filter(|path| path.to_string_lossy().contains("/host_ingress"));
+    std::fs::rename(at_interface.next().unwrap(), links.join("from_outside")).unwrap();
     let load = Load::start(&world.pods[2].netns);
     // A daemon that ends early changes nothing.
     for _ in 0..2 {

@@ -60,12 +60,12 @@ fn a_client_with_affinity_stays_with_its_backend_and_moves_when_that_goes() {
         world.datapath().apply_services(&[change]).unwrap();
     };
     affine(&world.backends());
-    let held = names(&world, VIP, 30);
-    assert_eq!(held.len(), 1, "{held:?}");
+    let current = names(&world, VIP, 30);
+    assert_eq!(current.len(), 1, "{current:?}");
     // Each network namespace is a client. It is unlikely that eight of them get the same backend.
     let node: BTreeSet<String> = (0..30).map(|_| call_tcp(&world.node, VIP).unwrap().0).collect();
     assert_eq!(node.len(), 1, "{node:?}");
-    let gone = held.first().unwrap();
+    let gone = current.first().unwrap();
     let left: Vec<Backend> = world
         .pods
         .iter()
@@ -76,7 +76,7 @@ fn a_client_with_affinity_stays_with_its_backend_and_moves_when_that_goes() {
     affine(&left);
     let next = names(&world, VIP, 30);
     assert_eq!(next.len(), 1, "{next:?}");
-    assert_ne!(next, held);
+    assert_ne!(next, current);
 }
 
 #[test]
@@ -84,13 +84,13 @@ fn affinity_expires() {
     let world = World::new(4);
     let change = with(&[cluster_ip(*VIP.ip(), 80)], &world.backends(), |spec| spec.affinity_timeout_s = 1);
     world.datapath().apply_services(&[change]).unwrap();
-    let held = names(&world, VIP, 5);
+    let current = names(&world, VIP, 5);
     // Each wait is longer than the timeout, so that each connection is like that of a new client.
     let moved = (0..20).any(|_| {
         std::thread::sleep(Duration::from_millis(1_100));
-        names(&world, VIP, 1) != held
+        names(&world, VIP, 1) != current
     });
-    assert!(moved, "20 new choices among 4 backends were all {held:?}");
+    assert!(moved, "20 new choices among 4 backends were all {current:?}");
 }
 
 #[test]
@@ -104,8 +104,9 @@ fn datagrams_have_affinity_too() {
         other @ Change::Remove(_) => other,
     };
     world.datapath().apply_services(&[change]).unwrap();
-    let held: BTreeSet<String> = (0..20).map(|_| ask_udp(&udp_socket(&world.pods[0].netns), VIP).unwrap().0).collect();
-    assert_eq!(held.len(), 1, "{held:?}");
+    let current: BTreeSet<String> =
+        (0..20).map(|_| ask_udp(&udp_socket(&world.pods[0].netns), VIP).unwrap().0).collect();
+    assert_eq!(current.len(), 1, "{current:?}");
 }
 
 #[test]

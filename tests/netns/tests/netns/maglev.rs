@@ -46,9 +46,9 @@ fn every_node_sends_a_flow_to_the_same_backend() {
         assert_eq!(here, there);
         let used: BTreeSet<&String> = here.values().collect();
         assert_eq!(used.len(), 4, "{used:?}");
-        let held = cluster.nodes[0].datapath().inspect().services().unwrap();
-        let held = held.iter().find(|row| row.address.is_ipv4() == (family == 0)).unwrap();
-        assert_eq!((held.maglev_slots, held.maglev_valid), (509, true));
+        let current = cluster.nodes[0].datapath().inspect().services().unwrap();
+        let current = current.iter().find(|row| row.address.is_ipv4() == (family == 0)).unwrap();
+        assert_eq!((current.maglev_slots, current.maglev_valid), (509, true));
         assert_eq!(spec.slots().max(), Some(509));
 
         let gone = cluster.pod(1, 1).name.clone();

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use skep_abi::{Metric, PROTO_TCP};
-use skep_bpf::{Explainer, Question, Surroundings};
+use skep_bpf::{ExplainContext, Explainer, Question};
 use skep_netmodel::Protocol;
 use skep_netmodel::ServiceTranslation::{Packet, Socket};
 use skep_netns::{Cluster, POD_PORT, Server, Setup, ask, backend, call_at, cluster_ip, datagrams_at, moved, service};
@@ -64,7 +64,7 @@ fn only_the_marked_pod_is_translated_per_packet() {
 fn endpoints_and_explanations_show_the_path() {
     let cluster = meshed();
     let node = &cluster.nodes[0];
-    let (kernel, around) = (node.datapath().inspect(), Surroundings::default());
+    let (kernel, around) = (node.datapath().inspect(), ExplainContext::default());
     let shown: Vec<_> = kernel.endpoints().unwrap().into_iter().map(|row| row.translation).collect();
     assert_eq!(shown, [Packet, Socket, Packet, Socket]);
     let explain = || {
@@ -100,7 +100,7 @@ fn a_container_behind_a_bridge_of_the_host_reaches_cluster_ips() {
         ip(&container, &format!("address add {prefix}2/{rest} dev eth0"));
         ip(&container, &format!("route add default via {prefix}1"));
     }
-    cluster.sync_links().unwrap();
+    cluster.sync_interfaces().unwrap();
     let _server = Server::start_dual(&node.netns, "host", POD_PORT);
     for family in 0..2 {
         let pods = [0, 1].map(|node| cluster.pod(node, 0)).map(|pod| (pod.name.as_str(), pod.addresses[family]));
@@ -119,6 +119,6 @@ fn a_container_behind_a_bridge_of_the_host_reaches_cluster_ips() {
     assert_eq!(node.counter(Metric::Connect), 0);
     // With another kind of port, other machines may be behind the bridge.
     ip(&node.netns, "link add other master docker0 type vxlan id 7 dstport 4789");
-    cluster.sync_links().unwrap();
+    cluster.sync_interfaces().unwrap();
     assert_eq!(call_at(&container, vip(1, 82)).unwrap_err().kind(), std::io::ErrorKind::NetworkUnreachable);
 }

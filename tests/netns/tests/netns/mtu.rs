@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd as _;
 use std::time::{Duration, Instant};
 
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
-use skep_netns::{Cluster, LINK, OUTSIDE, POD_PORT, Setup, ask, call, datagrams, datagrams_at, there_and_back};
+use skep_netns::{Cluster, INTERFACE, OUTSIDE, POD_PORT, Setup, ask, call, datagrams, datagrams_at, there_and_back};
 use skep_testkit::{Netns, wait_until};
 
 /// Routers may limit the rate of errors, and the first one may be lost while neighbours are
@@ -183,6 +183,6 @@ fn a_pod_learns_the_mtu_of_an_external_router() {
 #[test]
 fn a_pod_learns_the_mtu_of_an_ipv4_route_that_is_not_locked() {
     let cluster = cluster(Native);
-    cluster.nodes[0].netns.ip(&["route", "add", &OUTSIDE.to_string(), "dev", LINK, "mtu", "1400"]).unwrap();
+    cluster.nodes[0].netns.ip(&["route", "add", &OUTSIDE.to_string(), "dev", INTERFACE, "mtu", "1400"]).unwrap();
     learns(&from_pod(&cluster, OUTSIDE), 1_440, 1_400);
 }

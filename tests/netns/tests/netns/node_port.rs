@@ -127,7 +127,7 @@ fn node_addresses_are_verified() {
     let world = World::new(0);
     let differences = |addresses: &[IpAddr]| {
         let found = world.datapath().inspect().verify_node_addresses(addresses).unwrap();
-        found.into_iter().map(|one| (one.key, one.desired.is_empty(), one.held.is_empty())).collect::<Vec<_>>()
+        found.into_iter().map(|one| (one.key, one.desired.is_empty(), one.actual.is_empty())).collect::<Vec<_>>()
     };
     // The pod of another CNI is on the node, but its address is not the node's.
     world.datapath().change_foreign_pods(&[([10, 43, 0, 7].into(), true)]).unwrap();

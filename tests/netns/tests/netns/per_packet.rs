@@ -124,7 +124,7 @@ fn host_network_backends_and_those_outside_are_reached() {
 fn a_client_learns_the_path_mtu_from_its_node() {
     let cluster = Cluster::new(&Setup::default());
     serve(&cluster, |family| vec![backend(cluster.pod(1, 0).addresses[family], POD_PORT)]);
-    cluster.nodes[0].netns.ip(&["link", "set", skep_netns::LINK, "mtu", "1400"]).unwrap();
+    cluster.nodes[0].netns.ip(&["link", "set", skep_netns::INTERFACE, "mtu", "1400"]).unwrap();
     for to in [vip(0, 80), vip(1, 80)] {
         crate::mtu::learns(&crate::mtu::unfragmented(&cluster.pod(0, 0).netns, to), 1_420, 1_400);
     }

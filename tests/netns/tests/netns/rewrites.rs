@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use serde_json::json;
-use skep_abi::{CT_INDEX, EGRESS, ENDPOINTS, IDENTITIES, LINKS, MapSpec, Metric, NODE_ADDRS, SVC, WRITES};
+use skep_abi::{CT_INDEX, EGRESS, ENDPOINTS, IDENTITIES, INTERFACES, MapSpec, Metric, NODE_ADDRS, SVC, WRITES};
 use skep_bpf::Gateway;
 use skep_netmodel::Protocol;
 use skep_netns::{
@@ -49,7 +49,7 @@ fn no_program_acts_on_a_torn_or_reused_value() {
         stress(node, &ENDPOINTS, &[1, 2].map(to_pod));
         stress(node, &IDENTITIES, &[to_pod(3)]);
         stress(node, &NODE_ADDRS, &[arriving]);
-        stress(node, &LINKS, &[Crafted::from_pod(&node.pods[0], 40_000, (OUTSIDE, 53), "")]);
+        stress(node, &INTERFACES, &[Crafted::from_pod(&node.pods[0], 40_000, (OUTSIDE, 53), "")]);
         stress(node, &EGRESS, &[1, 2].map(leaving));
     };
     node.netns.enter(all).unwrap();

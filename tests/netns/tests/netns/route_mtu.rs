@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use skep_cni::Uplinks;
-use skep_netns::{Cluster, LINK, Member, OUTSIDE_V6, POD_PORT, Setup, call_at, datagrams_at, there_and_back};
+use skep_netns::{Cluster, INTERFACE, Member, OUTSIDE_V6, POD_PORT, Setup, call_at, datagrams_at, there_and_back};
 
 use crate::announce::ADDRESSES;
 use crate::mtu::{learns, path_mtu, unfragmented};
@@ -44,7 +44,7 @@ impl<'a> Routes<'a> {
 #[test]
 fn a_pod_learns_the_mtu_of_a_route() {
     let cluster = Cluster::new(&Setup::default());
-    Routes::of(&cluster, 0).change(&format!("add {OUTSIDE_V6} dev {LINK} mtu 1400"), 1);
+    Routes::of(&cluster, 0).change(&format!("add {OUTSIDE_V6} dev {INTERFACE} mtu 1400"), 1);
     // The programs keep the MTU while the daemon restarts.
     cluster.nodes[0].kill();
     cluster.nodes[0].revive().unwrap();
@@ -76,7 +76,7 @@ fn a_backend_learns_the_mtu_of_a_multipath_route_to_its_client() {
         let gateways = ["fd00:77::a", "fd00:77::b"];
         for gateway in gateways {
             // They are deprecated, so that the client does not use them.
-            cluster.outside.ip(&["addr", "add", gateway, "dev", LINK, "nodad", "preferred_lft", "0"]).unwrap();
+            cluster.outside.ip(&["addr", "add", gateway, "dev", INTERFACE, "nodad", "preferred_lft", "0"]).unwrap();
         }
         let [first, second] = gateways;
         let route = format!("add {OUTSIDE_V6} mtu 1300 nexthop via {first} nexthop via {second}");

@@ -55,7 +55,7 @@ fn storage(cluster: &Cluster, kind: &str) -> (Server, Netns) {
     ip(node, "address add fe80::1/64 dev storage nodad");
     add_addresses(node, "storage", 88, 1);
     add_addresses(&far, "eth0", 88, 2);
-    cluster.sync_links().unwrap();
+    cluster.sync_interfaces().unwrap();
     (Server::start_dual(&far, "storage", POD_PORT), far)
 }
 
@@ -128,7 +128,7 @@ fn the_source_follows_the_route_and_a_flow_keeps_it_while_the_node_has_it() {
     let (node, pod) = (&cluster.nodes[0], &cluster.pod(0, 0).netns);
     add_addresses(&node.netns, "uplink", 99, 1);
     add_addresses(&cluster.outside, "uplink", 99, 2);
-    cluster.sync_links().unwrap();
+    cluster.sync_interfaces().unwrap();
     for (family, to) in OUTSIDES.into_iter().enumerate() {
         let (first, second) = (node.spec.addresses[family], address(family, 99, 1));
         assert_eq!(call(pod, address(family, 99, 2)).unwrap().1.ip(), second);
@@ -138,7 +138,7 @@ fn the_source_follows_the_route_and_a_flow_keeps_it_while_the_node_has_it() {
         ip(&cluster.outside, &format!("route add {second} dev uplink src {to}"));
         assert_eq!([&old, &new].map(|socket| ask(socket).unwrap().1.ip()), [first, second]);
         ip(&node.netns, &format!("address delete {second}/{} dev uplink", [24, 64][family]));
-        cluster.sync_links().unwrap();
+        cluster.sync_interfaces().unwrap();
         assert_eq!(ask(&new).unwrap().1.ip(), first);
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use skep_abi::Metric;
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
-use skep_netns::{Cluster, LINK, POD_PORT, Server, Setup, ask, call, datagrams, moved};
+use skep_netns::{Cluster, INTERFACE, POD_PORT, Server, Setup, ask, call, datagrams, moved};
 
 fn cluster(routing: RoutingMode) -> Cluster {
     Cluster::new(&Setup { routing, pods: 2, ..Setup::default() })
@@ -160,8 +160,8 @@ fn a_pod_sends_only_from_its_own_addresses() {
     ask(&socket).unwrap();
     // The right IP address with another MAC address. The change clears the interface's neighbours.
     pod.netns.ip(&["link", "set", "eth0", "address", "0a:70:00:00:00:01"]).unwrap();
-    let held = cluster.block_on(node.network.attachments());
-    let mac = held.iter().find(|one| one.pod_name == pod.name).unwrap().host_mac.to_string();
+    let current = cluster.block_on(node.network.attachments());
+    let mac = current.iter().find(|one| one.pod_name == pod.name).unwrap().host_mac.to_string();
     pod.netns.ip(&["neigh", "replace", "169.254.1.1", "lladdr", &mac, "dev", "eth0", "nud", "permanent"]).unwrap();
     let (sent, dropped) = moved(node, Metric::DropSpoofed, || socket.send(b"who"));
     sent.unwrap();
@@ -169,7 +169,7 @@ fn a_pod_sends_only_from_its_own_addresses() {
 }
 
 #[test]
-fn no_neighbour_is_asked_for_on_a_pods_link() {
+fn no_neighbour_is_asked_for_on_a_pods_interface() {
     let cluster = cluster(Native);
     all_reach_all(&cluster);
     let node = &cluster.nodes[0];
@@ -253,7 +253,7 @@ fn routes_are_restored_when_the_nodes_address_is_back() {
     let mut losses = cluster.block_on(node.network.route_losses()).unwrap();
     let address = format!("{}/24", node.spec.addresses[0]);
     for verb in ["del", "add"] {
-        node.netns.ip(&["address", verb, &address, "dev", LINK]).unwrap();
+        node.netns.ip(&["address", verb, &address, "dev", INTERFACE]).unwrap();
     }
     cluster.block_on(async { tokio::time::timeout(Duration::from_secs(60), losses.next()).await }).unwrap().unwrap();
     let written = || cluster.block_on(node.network.sync_routes(&specs, skep_bpf::OVERLAY_VNI)).unwrap().written;

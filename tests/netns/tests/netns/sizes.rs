@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde_json::json;
 use skep_netmodel::RoutingMode::{Native, Vxlan};
 use skep_netns::{
-    Cluster, LINK, OUTSIDE, OUTSIDE_V6, Offload, POD_PORT, Setup, call_at, datagrams_at, set_offload, there_and_back,
-    write_sysctl,
+    Cluster, INTERFACE, OUTSIDE, OUTSIDE_V6, Offload, POD_PORT, Setup, call_at, datagrams_at, set_offload,
+    there_and_back, write_sysctl,
 };
 use skep_testkit::{Netns, wait_until};
 
@@ -70,7 +70,7 @@ fn datagrams_of_any_size_pass_a_tunnel_over_ipv6() {
     for dsr in [false, true] {
         let cluster = stage_over_ipv6(dsr);
         for (is_partial, has_options) in [(true, false), (true, true), (false, false)] {
-            set_offload(&cluster.outside, LINK, Offload::Checksums, is_partial);
+            set_offload(&cluster.outside, INTERFACE, Offload::Checksums, is_partial);
             let socket = fragmentable(&cluster);
             if has_options {
                 set_option(&socket, libc::IPPROTO_IP, libc::IP_OPTIONS, NO_OPERATIONS);
@@ -88,7 +88,7 @@ fn jumbo_frames_pass_a_tunnel_over_ipv6() {
     let cluster = stage_over_ipv6(false);
     // The tunnel device keeps its MTU.
     for (netns, port) in [(&cluster.outside, "out"), (&*cluster.nodes[1].netns, "node2")] {
-        netns.ip(&["link", "set", LINK, "mtu", "9000"]).unwrap();
+        netns.ip(&["link", "set", INTERFACE, "mtu", "9000"]).unwrap();
         cluster.switch.ip(&["link", "set", port, "mtu", "9000"]).unwrap();
     }
     let socket = fragmentable(&cluster);
@@ -140,7 +140,7 @@ fn with_direct_server_return_an_icmp_error_may_arrive_at_any_node() {
         set_policy(&cluster.nodes[0], json!({"ingress": [{"ports": [{"port": POD_PORT}]}]}));
         let (router, client) = (&cluster.outside, client_behind_a_narrow_path(&cluster));
         write_sysctl(router, "net/ipv4/ip_default_ttl", ttl).unwrap();
-        write_sysctl(router, &format!("net/ipv6/conf/{LINK}/hop_limit"), ttl).unwrap();
+        write_sysctl(router, &format!("net/ipv6/conf/{INTERFACE}/hop_limit"), ttl).unwrap();
         for (family, flag) in ["-4", "-6"].into_iter().enumerate() {
             let (to, via) = (ADDRESSES[family], cluster.nodes[errors_at].spec.addresses[family].to_string());
             router.ip(&["route", "add", &to.to_string(), "via", &via, "table", "7"]).unwrap();
@@ -167,7 +167,7 @@ fn a_backend_learns_the_mtu_of_the_route_to_its_client() {
     for (routing, dsr, exit) in [(Native, true, 0), (Vxlan, true, 0), (Native, false, 1), (Vxlan, false, 1)] {
         let cluster = stage(&Setup { routing, ..Setup::default() }, dsr);
         for (address, client) in ADDRESSES.into_iter().zip([OUTSIDE, OUTSIDE_V6]) {
-            let route = ["route", "add", &client.to_string(), "dev", LINK, "mtu", "lock", "1300"];
+            let route = ["route", "add", &client.to_string(), "dev", INTERFACE, "mtu", "lock", "1300"];
             cluster.nodes[exit].netns.ip(&route).unwrap();
             let (_, peer, mut stream) = call_at(&cluster.outside, SocketAddr::new(address, 80)).unwrap();
             there_and_back(&mut stream, 100_000);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_abi::{LAST_USED, Metric, PROTO_TCP};
-use skep_bpf::{Explainer, Question, Sender, Surroundings, Verdict, WaitingPacket};
+use skep_bpf::{ExplainContext, Explainer, Question, Sender, Verdict, WaitingPacket};
 use skep_netmodel::sleep::{Phase, Sleep};
 use skep_netmodel::{Algorithm, Change, Frontend, FrontendAddress, Protocol, RoutingMode, Scope};
 use skep_netns::{
@@ -215,7 +215,7 @@ fn a_flood_is_dropped_and_explain_wakes_nothing() {
     let (node, pod) = (&cluster.nodes[0], cluster.pod(0, 0));
     serve(&cluster, Phase::Asleep, &[]);
     let explain = || {
-        let (kernel, around) = (node.datapath().inspect(), Surroundings::default());
+        let (kernel, around) = (node.datapath().inspect(), ExplainContext::default());
         let (explainer, destination) = (Explainer::open(&kernel, &around).unwrap(), node.spec.addresses[0]);
         let question = |source| Question { source, destination, port: PORT, proto: PROTO_TCP, has_socket: true };
         [None, Some(pod.addresses[0]), Some(OUTSIDE)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use skep_abi::{Metric, TUNNEL_MAC, TUNNEL_PORT};
 use skep_bpf::OVERLAY_VNI;
 use skep_netmodel::RoutingMode::{Native, Vxlan};
-use skep_netns::{Cluster, LINK, Member, POD_PORT, Setup, ask, call, datagrams};
+use skep_netns::{Cluster, INTERFACE, Member, POD_PORT, Setup, ask, call, datagrams};
 use skep_testkit::{Netns, wait_until};
 
 /// Sends a datagram, and waits until the node counts it.
@@ -61,8 +61,8 @@ fn the_tunnel_uses_the_nodes_address_whichever_the_route_prefers() {
     let cluster = Cluster::new(&Setup { routing: Vxlan, ..Setup::default() });
     let (node, to) = (&cluster.nodes[0], cluster.pod(1, 0).addresses[0]);
     let peer = cluster.nodes[1].spec.addresses[0].to_string();
-    node.netns.ip(&["addr", "add", "192.168.77.200/24", "dev", LINK]).unwrap();
-    node.netns.ip(&["route", "add", &peer, "dev", LINK, "src", "192.168.77.200"]).unwrap();
+    node.netns.ip(&["addr", "add", "192.168.77.200/24", "dev", INTERFACE]).unwrap();
+    node.netns.ip(&["route", "add", &peer, "dev", INTERFACE, "src", "192.168.77.200"]).unwrap();
     ask(&datagrams(&cluster.pod(0, 0).netns, 0, to)).unwrap();
     call(&node.netns, to).unwrap();
 }
@@ -76,7 +76,7 @@ fn a_host_on_the_link_cannot_use_the_address_of_a_pod_that_cannot_be_there() {
             let (source, to) = (cluster.pod(owner, 1).addresses[family], node.pods[0].addresses[family]);
             let source = if is_assigned { source } else { node.spec.pod_cidrs[family].hosts().nth(200).unwrap() };
             let options = [&[][..], &["nodad"]][family];
-            cluster.outside.ip(&[&["addr", "add", &source.to_string(), "dev", LINK], options].concat()).unwrap();
+            cluster.outside.ip(&[&["addr", "add", &source.to_string(), "dev", INTERFACE], options].concat()).unwrap();
             cluster
                 .outside
                 .ip(&["route", "add", &to.to_string(), "via", &node.spec.addresses[family].to_string()])
@@ -103,10 +103,10 @@ fn a_pod_cannot_send_on_a_vlan() {
     let mut frame = Vec::new();
     tagged.write(&mut frame, b"x").unwrap();
     let send = || {
-        let links = nix::ifaddrs::getifaddrs().unwrap().filter(|link| link.interface_name == "eth0");
-        let link = links.filter_map(|link| link.address?.as_link_addr().copied()).next().unwrap();
+        let interfaces = nix::ifaddrs::getifaddrs().unwrap().filter(|interface| interface.interface_name == "eth0");
+        let interface = interfaces.filter_map(|interface| interface.address?.as_link_addr().copied()).next().unwrap();
         let raw = socket(AddressFamily::Packet, SockType::Raw, SockFlag::empty(), None).unwrap();
-        sendto(raw.as_raw_fd(), &frame, &link, MsgFlags::empty()).unwrap();
+        sendto(raw.as_raw_fd(), &frame, &interface, MsgFlags::empty()).unwrap();
     };
     pod.netns.enter(send).unwrap();
     let is_dropped = || Ok(node.counter(Metric::DropMalformed) == 1);
@@ -120,7 +120,7 @@ fn a_frame_with_a_second_tag_and_no_vlan_is_dropped() {
     let cluster = Cluster::new(&Setup { nodes: 1, ..Setup::default() });
     let node = &cluster.nodes[0];
     let is_dropped = |ethertype: [u8; 2]| {
-        let ifindex = nix::net::if_::if_nametoindex(LINK).unwrap();
+        let ifindex = nix::net::if_::if_nametoindex(INTERFACE).unwrap();
         let mut frame = [&[0; 12][..], &ethertype, &[0; 50]].concat();
         node.datapath().inspect().test_run(&format!("host_ingress_{ifindex}"), &mut frame, ifindex).unwrap() == DROP
     };

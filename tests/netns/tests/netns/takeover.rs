@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
 
-use skep_bpf::{Datapath, Error, LinkSpec, Options, Phase, disable_kube_proxy_rules, has_kube_proxy_rules};
+use skep_bpf::{Datapath, Error, InterfaceSpec, Options, Phase, disable_kube_proxy_rules, has_kube_proxy_rules};
 use skep_netmodel::{Backend, BackendState, Protocol};
 use skep_netns::{
     NODE, POD_PORT, World, ask, ask_udp, call_at, cluster_ip, datagrams_at, node_port, service, there_and_back,
@@ -39,13 +39,13 @@ fn restart(world: &mut World) {
     on_node(world, |datapath, _| {
         datapath.set_node_addresses(&[NODE.into()])?;
         datapath.sync_foreign_pods(&pods)?;
-        datapath.sync_links(&[link("uplink", NODE)])
+        datapath.sync_interfaces(&[interface("uplink", NODE)])
     });
 }
 
-fn link(name: &str, address: Ipv4Addr) -> LinkSpec {
+fn interface(name: &str, address: Ipv4Addr) -> InterfaceSpec {
     let (ifindex, addresses) = (nix::net::if_::if_nametoindex(name).unwrap(), vec![address.into()]);
-    LinkSpec {
+    InterfaceSpec {
         ifindex,
         addresses,
         gateway_v6: None,
@@ -154,7 +154,7 @@ fn both_proxies_share_the_snat_ports_of_a_tunnel() {
     world.node.ip(&["address", "add", &tunnel.to_string(), "dev", "veth1"]).unwrap();
     set_backends(&world, &world.backends()[1..2]);
     on_node(&world, |datapath, _| datapath.sync_foreign_pods(&[]));
-    on_node(&world, |datapath, _| datapath.sync_links(&[link("uplink", NODE), link("veth1", tunnel)]));
+    on_node(&world, |datapath, _| datapath.sync_interfaces(&[interface("uplink", NODE), interface("veth1", tunnel)]));
     nft(&world.node, "add chain ip kube-proxy post { type nat hook postrouting priority srcnat; }");
     let connect = |netfilter_port: u16| {
         nft(&world.node, &format!("insert rule ip kube-proxy post meta l4proto udp snat to {tunnel}:{netfilter_port}"));

@@ -8,8 +8,8 @@ use skep_bpf::Xdp;
 use skep_cni::Uplink;
 use skep_netmodel::{Backend, Protocol, RoutingMode};
 use skep_netns::{
-    Cluster, LINK, Member, Offload, POD_PORT, Setup, ask, backend, call_at, datagrams_at, moved, node_port, service,
-    set_offload, there_and_back, xdp_pass_all,
+    Cluster, INTERFACE, Member, Offload, POD_PORT, Setup, ask, backend, call_at, datagrams_at, moved, node_port,
+    service, set_offload, there_and_back, xdp_pass_all,
 };
 use skep_testkit::packet::{Ends, Packets};
 
@@ -38,7 +38,7 @@ fn cluster() -> Cluster {
 pub(crate) fn wired() -> Cluster {
     let cluster = cluster();
     for netns in [&cluster.outside, &cluster.nodes[1].netns] {
-        set_offload(netns, LINK, Offload::Checksums, false);
+        set_offload(netns, INTERFACE, Offload::Checksums, false);
     }
     cluster
 }
@@ -87,7 +87,7 @@ fn xdp_forwards_packets_of_known_flows() {
 fn xdp_forwards_nothing_to_the_tunnel_port() {
     let cluster = Cluster::new(&Setup { routing: RoutingMode::Vxlan, xdp: Xdp::Native, ..Setup::default() });
     let node = &cluster.nodes[0];
-    set_offload(&cluster.outside, LINK, Offload::Checksums, false);
+    set_offload(&cluster.outside, INTERFACE, Offload::Checksums, false);
     // XDP needs the neighbour.
     skep_netns::call(&node.netns, cluster.pod(1, 0).addresses[0]).unwrap();
     serve(&cluster, |family| vec![backend(cluster.nodes[1].spec.addresses[family], skep_abi::TUNNEL_PORT)]);
@@ -182,7 +182,7 @@ fn auto_mode_attaches_xdp_if_the_driver_supports_it() {
     node.netns.ip(&["link", "add", "bridge", "type", "bridge"]).unwrap();
     let serve = |name: &str, is_veth| {
         let index = node.netns.enter(|| nix::net::if_::if_nametoindex(name).unwrap()).unwrap();
-        node.serve_links(&[Uplink {
+        node.serve_interfaces(&[Uplink {
             name: name.to_owned(),
             index,
             addresses: Vec::new(),
@@ -200,9 +200,9 @@ fn auto_mode_attaches_xdp_if_the_driver_supports_it() {
             .collect::<Vec<_>>()
     };
     let at_tcx = ["tcx egress", "tcx ingress"];
-    assert_eq!(serve(LINK, true), at_tcx);
+    assert_eq!(serve(INTERFACE, true), at_tcx);
     // The driver of a veth supports XDP, that of a bridge does not.
-    assert_eq!(serve(LINK, false), [&at_tcx[..], &["xdp"]].concat());
+    assert_eq!(serve(INTERFACE, false), [&at_tcx[..], &["xdp"]].concat());
     assert_eq!(serve("bridge", false), at_tcx);
 }
 
@@ -224,7 +224,7 @@ fn xdp_and_tcx_forward_identical_packets() {
     let mut sent_on = 0;
     let run = || {
         let kernel = node.datapath().inspect();
-        let ifindex = nix::net::if_::if_nametoindex(LINK).unwrap();
+        let ifindex = nix::net::if_::if_nametoindex(INTERFACE).unwrap();
         let header = |frame: &[u8]| frame.len() >= if frame[12..14] == [0x86, 0xdd] { 54 } else { 34 };
         for frame in Packets::new(7, ends).filter(|frame| header(frame)).take(20_000) {
             let (mut behind, mut early) = (frame.clone(), frame.clone());

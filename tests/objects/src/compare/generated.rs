@@ -35,7 +35,7 @@ pub(super) async fn compare(
         if let Some(change) = change {
             let responses = servers.send(Request::post(&collection, &new)).await?;
             accepted.extend((responses[1]["code"] == 201).then_some(new));
-            lines.extend(judge(&format!("{} generated post {change}", resource.name), responses, options));
+            lines.extend(compare_case(&format!("{} generated post {change}", resource.name), responses, options));
         }
         for (subresource, field) in [("", ""), ("/status", "status")] {
             let mut new = stored.clone();
@@ -49,7 +49,7 @@ pub(super) async fn compare(
             let Some(change) = difference::between("", [Some(&stored), Some(&new)]).pop() else { continue };
             let responses = servers.send(patch(&format!("{path}{subresource}?dryRun=All"), &change)).await?;
             let case = format!("{}{subresource} generated patch {}", resource.name, describe(&change));
-            lines.extend(judge(&case, responses, options));
+            lines.extend(compare_case(&case, responses, options));
         }
     }
     Ok(lines)
@@ -70,7 +70,7 @@ fn patch(path: &str, change: &Difference<'_>) -> Request {
     Request::patch(path, "application/json-patch+json", &json!([operation]))
 }
 
-fn judge(case: &str, mut responses: Pair, options: &Options) -> Vec<String> {
+fn compare_case(case: &str, mut responses: Pair, options: &Options) -> Vec<String> {
     for response in &mut responses {
         if !options.causes && response["body"]["kind"] == "Status" {
             response["body"]["details"] = Value::Null;

@@ -37,7 +37,7 @@ impl Node<'_> {
         })?;
         self.fill_from_host("NODE_ADDRS", |verb, n| format!("address {verb} 192.0.2.{n}/32 dev eth0"))?;
         self.fill_from_host("ROUTE_MTU", |verb, n| format!("route {verb} 2001:db8:{n}::/48 dev eth0 mtu 1300"))?;
-        self.fill_from_host("LINKS", |verb, n| format!("link {verb} extra{n} up type bridge"))?;
+        self.fill_from_host("INTERFACES", |verb, n| format!("link {verb} extra{n} up type bridge"))?;
         counters.into_iter().chain(clocks).try_for_each(|counter| self.wraps(&counter?))?;
         self.check_isolation()?;
         let ids = self.kernel()?.services()?.iter().map(|row| row.id).collect();

@@ -58,8 +58,8 @@ impl Node<'_> {
             hooked(self.name, || Ok(client.enter(connect_all)??))?;
             send(&client, Ipv4Addr::UNSPECIFIED, PORTS.map(|port| (server, port).into()), 1)
         };
-        self.fills(&["CONNECTIONS", "TURNS", "SVC_STATS", "POLICY_HITS"], load)?;
-        let counters = [self.age(Wrapping::Turns)?, self.age(Wrapping::LatencyBuckets)?];
+        self.fills(&["CONNECTIONS", "ROUND_ROBIN", "SVC_STATS", "POLICY_HITS"], load)?;
+        let counters = [self.age(Wrapping::RoundRobin)?, self.age(Wrapping::LatencyBuckets)?];
         load()?;
         counters.iter().try_for_each(|counter| self.wraps(counter))
     }
@@ -155,7 +155,7 @@ impl Node<'_> {
             }
             anyhow::Ok(self.drops("fragment_held")? >= before + u64::from(FRAGMENTS))
         };
-        self.observe("HELD_FRAGMENTS", || Ok(host.enter(holds_all)?? && self.pressure("HELD_FRAGMENTS")? > 0.0))
+        self.observe("FRAGMENT_QUEUE", || Ok(host.enter(holds_all)?? && self.pressure("FRAGMENT_QUEUE")? > 0.0))
     }
 }
 

@@ -38,8 +38,8 @@ async fn ensure(writer: &Writer, deletable: &[&str]) -> Result<(), Error> {
     let wanted = api_services(&registry);
     let Some(served) = Served::find(&registry, GROUP, "v1", "apiservices") else { return Ok(()) };
     let is_wanted = |name: &str| wanted.iter().any(|service| service.metadata.name.as_deref() == Some(name));
-    let held = writer.storage.cache.list(&served, "").items;
-    let managed = held
+    let current = writer.storage.cache.list(&served, "").items;
+    let managed = current
         .iter()
         .filter(|service| service.selectable.labels.get(MANAGED).is_some_and(|kind| deletable.contains(&kind)));
     for service in managed.filter(|service| !is_wanted(&service.key)) {
@@ -82,10 +82,10 @@ fn api_services(registry: &Arc<Registry>) -> Vec<APIService> {
     all
 }
 
-fn repair(held: &APIService, wanted: &APIService) -> Repair<APIService> {
-    let managed = held.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(MANAGED));
-    if !managed || held.spec == wanted.spec {
+fn repair(current: &APIService, wanted: &APIService) -> Repair<APIService> {
+    let managed = current.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(MANAGED));
+    if !managed || current.spec == wanted.spec {
         return Repair::Nothing;
     }
-    Repair::Update(APIService { spec: wanted.spec.clone(), ..held.clone() })
+    Repair::Update(APIService { spec: wanted.spec.clone(), ..current.clone() })
 }

@@ -62,11 +62,11 @@ fn with_dangling(schema: &FlowSchema, dangling: bool) -> Option<FlowSchema> {
     let message = format!("This FlowSchema references the PriorityLevelConfiguration object named \"{level}\" {what}");
     let mut new = schema.clone();
     let conditions = new.status.get_or_insert_default().conditions.get_or_insert_default();
-    let held = conditions.iter().position(|condition| condition.type_ == DANGLING);
-    if held.is_some_and(|i| conditions[i].message.as_ref() == Some(&message)) {
+    let current = conditions.iter().position(|condition| condition.type_ == DANGLING);
+    if current.is_some_and(|i| conditions[i].message.as_ref() == Some(&message)) {
         return None;
     }
-    held.map(|i| conditions.remove(i));
+    current.map(|i| conditions.remove(i));
     conditions.push(FlowSchemaCondition {
         type_: DANGLING.to_owned(),
         status: Some(status.to_owned()),
@@ -87,26 +87,26 @@ fn is_kept(meta: &ObjectMeta) -> bool {
     }
 }
 
-fn repair_schema(held: &FlowSchema, wanted: &FlowSchema) -> Repair<FlowSchema> {
-    if held.spec == wanted.spec || !is_kept(&held.metadata) {
+fn repair_schema(current: &FlowSchema, wanted: &FlowSchema) -> Repair<FlowSchema> {
+    if current.spec == wanted.spec || !is_kept(&current.metadata) {
         return Repair::Nothing;
     }
-    Repair::Update(FlowSchema { spec: wanted.spec.clone(), ..held.clone() })
+    Repair::Update(FlowSchema { spec: wanted.spec.clone(), ..current.clone() })
 }
 
 fn repair_level(
-    held: &PriorityLevelConfiguration,
+    current: &PriorityLevelConfiguration,
     wanted: &PriorityLevelConfiguration,
 ) -> Repair<PriorityLevelConfiguration> {
     let mut spec = wanted.spec.clone();
     // Administrators can change how much of the exempt level others can borrow.
-    if spec.exempt.is_some() && held.spec.exempt.is_some() {
-        spec.exempt.clone_from(&held.spec.exempt);
+    if spec.exempt.is_some() && current.spec.exempt.is_some() {
+        spec.exempt.clone_from(&current.spec.exempt);
     }
-    if held.spec == spec || !is_kept(&held.metadata) {
+    if current.spec == spec || !is_kept(&current.metadata) {
         return Repair::Nothing;
     }
-    Repair::Update(PriorityLevelConfiguration { spec, ..held.clone() })
+    Repair::Update(PriorityLevelConfiguration { spec, ..current.clone() })
 }
 
 #[cfg(test)]
@@ -116,15 +116,15 @@ mod tests {
     #[test]
     fn changes_stay_if_the_annotation_says_so() {
         let wanted = skep_registry::flow_schemas().pop().unwrap_or_default();
-        let mut held = wanted.clone();
-        assert_eq!(repair_schema(&held, &wanted), Repair::Nothing);
-        held.spec.matching_precedence = Some(7);
-        assert!(matches!(repair_schema(&held, &wanted), Repair::Update(repaired) if repaired.spec == wanted.spec));
-        held.metadata.annotations = Some([(AUTO_UPDATE.to_owned(), "false".to_owned())].into());
-        assert_eq!(repair_schema(&held, &wanted), Repair::Nothing);
-        held.metadata.annotations = None;
-        held.metadata.generation = Some(2);
-        assert_eq!(repair_schema(&held, &wanted), Repair::Nothing);
+        let mut current = wanted.clone();
+        assert_eq!(repair_schema(&current, &wanted), Repair::Nothing);
+        current.spec.matching_precedence = Some(7);
+        assert!(matches!(repair_schema(&current, &wanted), Repair::Update(repaired) if repaired.spec == wanted.spec));
+        current.metadata.annotations = Some([(AUTO_UPDATE.to_owned(), "false".to_owned())].into());
+        assert_eq!(repair_schema(&current, &wanted), Repair::Nothing);
+        current.metadata.annotations = None;
+        current.metadata.generation = Some(2);
+        assert_eq!(repair_schema(&current, &wanted), Repair::Nothing);
     }
 
     #[test]

@@ -51,9 +51,9 @@ async fn ensure<T: ApiObject>(
 ) -> Result<(), ApiError> {
     let options = WriteOptions::by_server();
     for _ in 0..ATTEMPTS_MAX {
-        let held = writer.storage.cache.get(&target.served, &target.key());
-        let held = held.and_then(|held| held.decode(&target.served));
-        let repaired = held.as_deref().and_then(typed_ref::<T>).map(|held| repair(held, wanted));
+        let stored = writer.storage.cache.get(&target.served, &target.key());
+        let stored = stored.and_then(|it| it.decode(&target.served));
+        let repaired = stored.as_deref().and_then(typed_ref::<T>).map(|it| repair(it, wanted));
         let done = match repaired {
             Some(Repair::Nothing) => return Ok(()),
             Some(Repair::Update(object)) => {

@@ -43,7 +43,7 @@ fn merge(document: &mut Value, other: &Value, root: &str) {
     for (name, schema) in part("definitions") {
         // All servers have these, with small differences.
         let shared = name.starts_with("io.k8s.apimachinery.");
-        if known.get(name).is_some_and(|held| !shared && held != schema) {
+        if known.get(name).is_some_and(|it| !shared && it != schema) {
             let free = (2..).map(|number| format!("{name}_v{number}")).find(|free| !known.contains_key(free));
             renamed.extend(free.map(|free| (format!("#/definitions/{name}"), format!("#/definitions/{free}"))));
         }

@@ -169,7 +169,7 @@ async fn service<'a>(
     let mut candidates = Vec::new();
     for subset in subsets {
         let list = |field: &str| subset.get(field).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-        let named = |held: &&Value| held.get("name").and_then(Value::as_str).unwrap_or_default() == port;
+        let named = |it: &&Value| it.get("name").and_then(Value::as_str).unwrap_or_default() == port;
         let Some(number) = list("ports").iter().find(named).and_then(|port| port.get("port")?.as_u64()) else {
             continue;
         };

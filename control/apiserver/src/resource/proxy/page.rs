@@ -125,7 +125,7 @@ fn tag_name(tag: &str) -> &str {
 
 fn rewrite_tag(tag: &str, link: impl Fn(&str) -> Option<String>, out: &mut String) {
     let name = tag_name(tag);
-    let known = LINKS.iter().find(|(held, _)| held.eq_ignore_ascii_case(name));
+    let known = LINKS.iter().find(|(it, _)| it.eq_ignore_ascii_case(name));
     let Some((_, attributes)) = known else { return out.push_str(tag) };
     let (head, mut rest) = tag.split_at(1 + name.len());
     out.push_str(head);
@@ -145,7 +145,7 @@ fn rewrite_tag(tag: &str, link: impl Fn(&str) -> Option<String>, out: &mut Strin
             None => text.find(|c: char| c.is_whitespace() || c == '>'),
         };
         let (text, after) = text.split_at(end.unwrap_or(text.len()));
-        let wanted = attributes.iter().any(|held| held.eq_ignore_ascii_case(attribute));
+        let wanted = attributes.iter().any(|it| it.eq_ignore_ascii_case(attribute));
         let new = Some(text).filter(|_| wanted).and_then(|text| link(&text.replace("&amp;", "&")));
         let new = new.map(|new| new.replace('&', "&amp;").replace('"', "&#34;").replace('\'', "&#39;"));
         out.extend(quote);

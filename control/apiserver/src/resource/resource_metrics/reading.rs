@@ -56,11 +56,11 @@ impl Reading {
                 continue;
             };
             let key = (format!("{namespace}/{pod}"), container);
-            let held = reading.containers.entry(key.clone()).or_default();
+            let current = reading.containers.entry(key.clone()).or_default();
             match metric {
-                1 => held.point = Point { at_ms, cpu_ns: sample.nanoseconds(), ..held.point },
-                2 => held.point.memory_bytes = sample.value as u64,
-                _ => held.started_ms = Some((sample.value * 1e3) as i64),
+                1 => current.point = Point { at_ms, cpu_ns: sample.nanoseconds(), ..current.point },
+                2 => current.point.memory_bytes = sample.value as u64,
+                _ => current.started_ms = Some((sample.value * 1e3) as i64),
             }
             *seen.entry(key).or_insert(0) |= metric;
         }

@@ -92,7 +92,7 @@ impl Sampler {
     }
 
     /// Scrapes all nodes, skipping those that do not respond.
-    async fn read(&self, mut held: HashMap<String, NodeSeries>) -> HashMap<String, NodeSeries> {
+    async fn read(&self, mut previous: HashMap<String, NodeSeries>) -> HashMap<String, NodeSeries> {
         let nodes = self.cache.list(&self.nodes, "").items;
         let readings = stream::iter(nodes).map(async |node| {
             let text = self.kubelet.read(&self.nodes, &node, PATH).await;
@@ -104,7 +104,7 @@ impl Sampler {
         for (name, reading) in readings {
             match reading {
                 Ok(reading) => {
-                    let series = NodeSeries::next(held.remove(&name).as_ref(), reading);
+                    let series = NodeSeries::next(previous.remove(&name).as_ref(), reading);
                     now.insert(name, series);
                 }
                 Err(error) => tracing::debug!(node = name, error, "failed to scrape node metrics"),

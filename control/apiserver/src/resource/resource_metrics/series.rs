@@ -41,11 +41,11 @@ impl Series {
         })
     }
 
-    fn next(held: Option<&Self>, point: Point) -> Self {
-        match held {
+    fn next(previous: Option<&Self>, point: Point) -> Self {
+        match previous {
             // A kubelet may return the same sample twice.
-            Some(held) if held.last.at_ms >= point.at_ms => *held,
-            held => Self { before: held.map(|held| held.last), last: point },
+            Some(previous) if previous.last.at_ms >= point.at_ms => *previous,
+            previous => Self { before: previous.map(|it| it.last), last: point },
         }
     }
 }
@@ -59,18 +59,18 @@ pub(super) struct NodeSeries {
 
 impl NodeSeries {
     /// Appends a reading.
-    pub(super) fn next(held: Option<&Self>, reading: Reading) -> Self {
+    pub(super) fn next(previous: Option<&Self>, reading: Reading) -> Self {
         let container = |key: &(String, String), ContainerPoint { point, started_ms }: ContainerPoint| {
-            let series = Series::next(held.and_then(|held| held.containers.get(key)), point);
+            let series = Series::next(previous.and_then(|it| it.containers.get(key)), point);
             // A container that started since the last reading starts from zero.
             let start = started_ms.filter(|start| {
-                held.is_some_and(|held| *start >= held.node.last.at_ms) && point.at_ms - start >= LIFE_MS_MIN
+                previous.is_some_and(|it| *start >= it.node.last.at_ms) && point.at_ms - start >= LIFE_MS_MIN
             });
             let start = start.map(|at_ms| Point { at_ms, cpu_ns: 0, memory_bytes: 0 });
             Series { before: series.before.or(start), ..series }
         };
         Self {
-            node: Series::next(held.map(|held| &held.node), reading.node),
+            node: Series::next(previous.map(|it| &it.node), reading.node),
             containers: reading
                 .containers
                 .into_iter()
@@ -91,10 +91,10 @@ impl NodeSeries {
     pub(super) fn pods(&self) -> BTreeMap<String, Vec<(String, Rate)>> {
         let mut pods: BTreeMap<&String, Option<Vec<(String, Rate)>>> = BTreeMap::new();
         for ((pod, container), series) in &self.containers {
-            let held = pods.entry(pod).or_insert_with(|| Some(Vec::new()));
-            match (held.as_mut(), series.rate()) {
+            let current = pods.entry(pod).or_insert_with(|| Some(Vec::new()));
+            match (current.as_mut(), series.rate()) {
                 (Some(containers), Some(rate)) => containers.push((container.clone(), rate)),
-                _ => *held = None,
+                _ => *current = None,
             }
         }
         pods.into_iter().filter_map(|(pod, containers)| Some((pod.clone(), containers?))).collect()

@@ -32,7 +32,7 @@ fn a_job_runs_until_enough_pods_have_succeeded() {
     let status = world.status();
     assert_eq!((status.succeeded, status.failed, status.active), (Some(5), None, None));
     assert_eq!(status.uncounted_terminated_pods, Some(Default::default()));
-    let conditions: Vec<_> = status.conditions.iter().flatten().map(|held| held.type_.as_str()).collect();
+    let conditions: Vec<_> = status.conditions.iter().flatten().map(|condition| condition.type_.as_str()).collect();
     assert_eq!(conditions, ["SuccessCriteriaMet", "Complete"]);
     assert_eq!((world.reason().as_str(), world.events.as_slice()), ("CompletionsReached", &["Completed"][..]));
     assert!(world.pods.iter().all(|pod| !is_tracked(pod)), "all pods stay, without the finalizer");

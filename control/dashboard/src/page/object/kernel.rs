@@ -49,7 +49,8 @@ struct Backend {
 struct Difference {
     key: String,
     desired: String,
-    held: String,
+    #[serde(rename = "held")]
+    actual: String,
 }
 
 /// A line of `skep net service-stats`.
@@ -82,7 +83,7 @@ impl Report {
     /// The differences of a port, and those of ports that have no row because they are missing.
     fn differences_of(&self, entry: &Entry) -> Vec<&Difference> {
         let is_of = |one: &Difference, entry: &Entry| {
-            [&one.desired, &one.held].iter().any(|text| text.split(' ').next() == entry.name.split(' ').next())
+            [&one.desired, &one.actual].iter().any(|text| text.split(' ').next() == entry.name.split(' ').next())
         };
         let is_shown = |one: &&Difference| is_of(one, entry) || !self.entries.iter().any(|other| is_of(one, other));
         self.differences.iter().filter(is_shown).collect()
@@ -129,7 +130,7 @@ async fn report(visit: &Visit, node: &str, service: &str) -> Result<Report, ApiE
     // The cluster IP, node port and other addresses of a port share their backends.
     entries.sort_by(|a, b| a.name.cmp(&b.name));
     entries.dedup_by(|a, b| a.name == b.name);
-    differences.retain(|one| is_port(&one.desired, service) || is_port(&one.held, service));
+    differences.retain(|one| is_port(&one.desired, service) || is_port(&one.actual, service));
     stats.retain(|one| is_port(&one.service, service));
     Ok(Report { entries, differences, stats })
 }
@@ -205,7 +206,7 @@ fn agreement(differences: Vec<&Difference>) -> Markup {
         @if differences.is_empty() { span.state.good { "Yes" } }
         @for one in differences {
             div {
-                span.state.bad { (one.key) } ": should be " (or_nothing(&one.desired)) ", is " (or_nothing(&one.held))
+                span.state.bad { (one.key) } ": should be " (or_nothing(&one.desired)) ", is " (or_nothing(&one.actual))
             }
         }
     }

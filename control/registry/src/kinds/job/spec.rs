@@ -176,7 +176,11 @@ pub(super) fn validate_update(errors: &mut Errors, new: &Job, old: &Job) {
 fn may_move(job: &Job) -> bool {
     let suspended = job.spec.as_ref().is_some_and(|spec| spec.suspend == Some(true));
     let status = job.status.clone().unwrap_or_default();
-    let told = status.conditions.iter().flatten().any(|held| held.type_ == "Suspended" && held.status == "True");
+    let told = status
+        .conditions
+        .iter()
+        .flatten()
+        .any(|condition| condition.type_ == "Suspended" && condition.status == "True");
     suspended && (told || status.start_time.is_none()) && status.active.unwrap_or(0) == 0
 }
 

@@ -33,7 +33,7 @@ pub(super) fn prepare(part: Subresource, new: &mut Pod, old: &Pod) {
 /// Copies resources between matching containers. If the containers differ or are reordered, they
 /// are left unchanged, and validation rejects them.
 fn copy_resources(containers: &mut Vec<Container>, from: Vec<Container>) {
-    if !containers.iter().map(|held| &held.name).eq(from.iter().map(|wanted| &wanted.name)) {
+    if !containers.iter().map(|container| &container.name).eq(from.iter().map(|wanted| &wanted.name)) {
         *containers = from;
         return;
     }
@@ -71,7 +71,7 @@ fn validate_added(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec, was: &Po
 }
 
 fn validate_resize(errors: &mut Errors, path: &Path<'_>, (new, spec): (&Pod, &PodSpec), (old, was): (&Pod, &PodSpec)) {
-    if old.metadata.annotations.as_ref().is_some_and(|held| held.contains_key(MIRROR)) {
+    if old.metadata.annotations.as_ref().is_some_and(|it| it.contains_key(MIRROR)) {
         errors.forbidden(&Path::root(""), "static pods cannot be resized");
         return;
     }
@@ -84,8 +84,8 @@ fn validate_resize(errors: &mut Errors, path: &Path<'_>, (new, spec): (&Pod, &Po
         errors.invalid(path, class, "Pod QOS Class may not change as a result of resizing");
     }
     let statuses = old.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
-    let mut running = statuses.filter(|held| held.state.as_ref().is_some_and(|state| state.running.is_some()));
-    if running.any(|held| held.resources.is_none()) {
+    let mut running = statuses.filter(|status| status.state.as_ref().is_some_and(|state| state.running.is_some()));
+    if running.any(|it| it.resources.is_none()) {
         errors.forbidden(path, "Pod running on node without support for resize");
     }
     validate_pod_level(errors, path, spec.resources.as_ref(), was.resources.as_ref());
@@ -158,9 +158,9 @@ fn validate_kept(
     new: Option<&ResourceRequirements>,
     old: Option<&ResourceRequirements>,
 ) {
-    let lists = |held: Option<&ResourceRequirements>| {
-        let held = held.cloned().unwrap_or_default();
-        [("requests", held.requests.unwrap_or_default()), ("limits", held.limits.unwrap_or_default())]
+    let lists = |it: Option<&ResourceRequirements>| {
+        let it = it.cloned().unwrap_or_default();
+        [("requests", it.requests.unwrap_or_default()), ("limits", it.limits.unwrap_or_default())]
     };
     for ((field, new), (_, old)) in lists(new).into_iter().zip(lists(old)) {
         if old.keys().any(|name| !new.contains_key(name)) {

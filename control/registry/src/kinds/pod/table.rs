@@ -45,8 +45,8 @@ fn readiness_gates(spec: &PodSpec, status: &PodStatus) -> String {
     if gates.is_empty() {
         return "<none>".to_owned();
     }
-    let held = gates.iter().filter(|gate| condition_is_true(status, &gate.condition_type)).count();
-    format!("{held}/{}", gates.len())
+    let passed = gates.iter().filter(|gate| condition_is_true(status, &gate.condition_type)).count();
+    format!("{passed}/{}", gates.len())
 }
 
 fn condition_is_true(status: &PodStatus, kind: &str) -> bool {

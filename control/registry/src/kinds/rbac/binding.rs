@@ -145,16 +145,16 @@ mod tests {
 
     #[test]
     fn api_groups_get_defaults_and_role_is_immutable() {
-        let held = binding(json!({"metadata": {"name": "a"}, "roleRef": {"kind": "ClusterRole", "name": "view"},
+        let current = binding(json!({"metadata": {"name": "a"}, "roleRef": {"kind": "ClusterRole", "name": "view"},
             "subjects": [{"kind": "User", "name": "jane"}, {"kind": SERVICE_ACCOUNT, "name": "a", "namespace": "b"}]}));
-        assert_eq!(held.subjects.as_ref().unwrap()[0].api_group.as_deref(), Some(GROUP));
-        assert!(ClusterRoleBindings::create_errors(&held).is_empty());
-        let row = ClusterRoleBindings::row(&held, Timestamp::UNIX_EPOCH);
+        assert_eq!(current.subjects.as_ref().unwrap()[0].api_group.as_deref(), Some(GROUP));
+        assert!(ClusterRoleBindings::create_errors(&current).is_empty());
+        let row = ClusterRoleBindings::row(&current, Timestamp::UNIX_EPOCH);
         assert_eq!((&row[1], &row[3], &row[5]), (&json!("ClusterRole/view"), &json!("jane"), &json!("b/a")));
-        let mut other = held.clone();
+        let mut other = current.clone();
         other.role_ref.name = "edit".to_owned();
         assert_eq!(
-            texts(&ClusterRoleBindings::update_errors(&other, &held)),
+            texts(&ClusterRoleBindings::update_errors(&other, &current)),
             ["roleRef: Invalid value: {\"apiGroup\":\"rbac.authorization.k8s.io\",\"kind\":\"ClusterRole\",\
               \"name\":\"edit\"}: cannot change roleRef"]
         );

@@ -113,15 +113,15 @@ fn patch_allocated_ports(new: &mut ServiceSpec, old: &ServiceSpec) {
 /// spec, need no check.
 pub(super) fn allocate(spec: &mut ServiceSpec, old: Option<&ServiceSpec>, pools: &dyn Pools) -> Allocated {
     let mut errors = Errors::new();
-    let held: BTreeSet<Claim> = old.map(claims).unwrap_or_default().into_iter().collect();
+    let owned: BTreeSet<Claim> = old.map(claims).unwrap_or_default().into_iter().collect();
     if has_cluster_ips(spec) {
-        allocate_addresses(&mut errors, spec, old, &held, pools);
+        allocate_addresses(&mut errors, spec, old, &owned, pools);
     }
     if may_have_node_ports(spec) {
-        allocate_node_ports(&mut errors, spec, &held, pools);
+        allocate_node_ports(&mut errors, spec, &owned, pools);
     }
     if has_health_check_port(spec) {
-        allocate_health_check_port(&mut errors, spec, &held, pools);
+        allocate_health_check_port(&mut errors, spec, &owned, pools);
     }
     if errors.is_empty() { Ok(()) } else { Err(errors.into_vec()) }
 }
@@ -130,7 +130,7 @@ fn allocate_addresses(
     errors: &mut Errors,
     spec: &mut ServiceSpec,
     old: Option<&ServiceSpec>,
-    held: &BTreeSet<Claim>,
+    owned: &BTreeSet<Claim>,
     pools: &dyn Pools,
 ) {
     let cluster_ip = spec.cluster_ip.clone().filter(|ip| !ip.is_empty());
@@ -154,7 +154,7 @@ fn allocate_addresses(
             }
         }
     }
-    for ip in asked.iter().filter(|ip| !held.contains(&ip_claim(ip))) {
+    for ip in asked.iter().filter(|ip| !owned.contains(&ip_claim(ip))) {
         check_address(errors, ip, &asked, &ranges, pools);
     }
     spec.cluster_ip = ips.first().cloned();
@@ -175,7 +175,7 @@ fn check_address(errors: &mut Errors, text: &str, all: &[String], ranges: &[IpNe
     }
 }
 
-fn allocate_node_ports(errors: &mut Errors, spec: &mut ServiceSpec, held: &BTreeSet<Claim>, pools: &dyn Pools) {
+fn allocate_node_ports(errors: &mut Errors, spec: &mut ServiceSpec, owned: &BTreeSet<Claim>, pools: &dyn Pools) {
     let fills = gets_node_ports(spec);
     let list = Path::root("spec.ports");
     let ports = spec.ports.as_deref_mut().unwrap_or_default();
@@ -193,7 +193,7 @@ fn allocate_node_ports(errors: &mut Errors, spec: &mut ServiceSpec, held: &BTree
     for (i, port) in ports.iter_mut().enumerate() {
         let path = list.index(i);
         if let Some(asked) = port.node_port.filter(|asked| *asked != 0) {
-            check_port(errors, &path.child("nodePort"), asked, "", held, pools);
+            check_port(errors, &path.child("nodePort"), asked, "", owned, pools);
             continue;
         }
         if !fills || is_full {
@@ -215,7 +215,7 @@ fn allocate_node_ports(errors: &mut Errors, spec: &mut ServiceSpec, held: &BTree
     }
 }
 
-fn allocate_health_check_port(errors: &mut Errors, spec: &mut ServiceSpec, held: &BTreeSet<Claim>, pools: &dyn Pools) {
+fn allocate_health_check_port(errors: &mut Errors, spec: &mut ServiceSpec, owned: &BTreeSet<Claim>, pools: &dyn Pools) {
     let path = Path::root("spec.healthCheckNodePort");
     let taken: BTreeSet<i32> = spec.ports.iter().flatten().filter_map(|port| port.node_port).collect();
     match spec.health_check_node_port.unwrap_or(0) {
@@ -225,14 +225,14 @@ fn allocate_health_check_port(errors: &mut Errors, spec: &mut ServiceSpec, held:
         },
         port => {
             let what = format!("failed to allocate requested HealthCheck NodePort {port}: ");
-            check_port(errors, &path, port, &what, held, pools);
+            check_port(errors, &path, port, &what, owned, pools);
         }
     }
 }
 
-fn check_port(errors: &mut Errors, path: &Path<'_>, port: i32, what: &str, held: &BTreeSet<Claim>, pools: &dyn Pools) {
+fn check_port(errors: &mut Errors, path: &Path<'_>, port: i32, what: &str, owned: &BTreeSet<Claim>, pools: &dyn Pools) {
     let claim = port_claim(port);
-    if held.contains(&claim) {
+    if owned.contains(&claim) {
         return;
     }
     let range = pools.node_ports();

@@ -87,7 +87,7 @@ pub(super) fn validate_pod_level(errors: &mut Errors, spec_path: &Path<'_>, spec
         }
     }
     for (i, container) in spec.containers.iter().enumerate() {
-        for (name, limit) in container.resources.iter().flat_map(|held| held.limits.iter().flatten()) {
+        for (name, limit) in container.resources.iter().flat_map(|it| it.limits.iter().flatten()) {
             let most = own.limits.as_ref().and_then(|limits| limits.get(name));
             if let Some(most) = most.filter(|most| amount(limit) > amount(most)) {
                 let detail = format!("must be less than or equal to pod limits of {}", most.0);

@@ -76,7 +76,7 @@ pub(super) async fn reserve(
         match write(ledger, attempt, latest.as_ref().clone(), chosen).await {
             Ok(()) => {
                 if chosen.is_some() {
-                    ledger.land(claim);
+                    ledger.end_reservation(claim);
                 }
                 return Ok(());
             }

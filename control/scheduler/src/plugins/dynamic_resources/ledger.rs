@@ -20,7 +20,7 @@ pub(super) struct Ledger {
     classes: Informer<DeviceClass>,
     slices: Informer<ResourceSlice>,
     rules: Informer<DeviceTaintRule>,
-    books: RwLock<Books>,
+    books: RwLock<LedgerState>,
     /// Handlers miss objects that predate them, and get the initial list only after it counts as
     /// synced. The first reader therefore adds all objects.
     is_filled: Once,
@@ -29,13 +29,13 @@ pub(super) struct Ledger {
 }
 
 #[derive(Default)]
-pub(super) struct Books {
+pub(super) struct LedgerState {
     pub(super) inventory: Inventory,
     /// Allocations that are chosen but not written yet, by claim UID.
     in_flight: HashMap<String, AllocationResult>,
 }
 
-impl Books {
+impl LedgerState {
     pub(super) fn is_in_flight(&self, claim: &ResourceClaim) -> bool {
         claim.metadata.uid.as_ref().is_some_and(|uid| self.in_flight.contains_key(uid))
     }
@@ -77,7 +77,7 @@ impl Ledger {
     }
 
     /// Call it only when the informers are synced.
-    pub(super) fn read(&self) -> RwLockReadGuard<'_, Books> {
+    pub(super) fn read(&self) -> RwLockReadGuard<'_, LedgerState> {
         self.is_filled.call_once(|| {
             self.claims.all().iter().for_each(|claim| self.enter_claim(claim));
             self.classes.all().iter().for_each(|class| self.enter_class(class));
@@ -104,7 +104,7 @@ impl Ledger {
 
     fn enter_claim(&self, claim: &ResourceClaim) {
         let (uid, mut books) = (claim.uid().unwrap_or_default(), self.books.write());
-        let (Books { inventory, in_flight }, latest) = (&mut *books, self.latest(claim));
+        let (LedgerState { inventory, in_flight }, latest) = (&mut *books, self.latest(claim));
         inventory.set_allocation(&uid, latest.as_deref().and_then(allocation).or(in_flight.get(&uid)));
         self.changes.send_replace(());
     }
@@ -115,7 +115,8 @@ impl Ledger {
         found.filter(|found| found.metadata.uid == claim.metadata.uid)
     }
 
-    /// Chooses devices on a node, and keeps them from other claims until [`Ledger::land`].
+    /// Chooses devices on a node, and keeps them from other claims until
+    /// [`Ledger::end_reservation`].
     pub(super) fn reserve(&self, allocator: &Allocator, node: &Node) -> Result<Vec<AllocationResult>, Error> {
         let chosen = allocator.allocate(&self.read().inventory, node)?;
         for (claim, allocation) in allocator.claims().iter().zip(&chosen) {
@@ -126,7 +127,7 @@ impl Ledger {
     }
 
     /// Ends the reservation: from now on, only the claim's status determines its devices.
-    pub(super) fn land(&self, claim: &ResourceClaim) {
+    pub(super) fn end_reservation(&self, claim: &ResourceClaim) {
         self.books.write().in_flight.remove(&claim.uid().unwrap_or_default());
         self.enter_claim(claim);
     }

@@ -13,7 +13,7 @@ use crate::kernel::fib::ANY_LEN;
 use crate::kernel::skb::Skb;
 use crate::kernel::socket::NODE_NETNS;
 use crate::maps::config;
-use crate::pipeline::enforce::verdict::{EP_FRONTEND, is_allowed, judge};
+use crate::pipeline::enforce::verdict::{EP_FRONTEND, evaluate_policy, is_allowed};
 use crate::pipeline::{classify, track};
 use crate::step::Step;
 use crate::table::address::{is_node, is_secondary};
@@ -41,7 +41,7 @@ pub fn check(skb: Skb, cx: &mut Context, role: Role) -> Step {
         return Ok(());
     }
     track::track_packet(cx);
-    let verdict = if is_allowed(cx) { Ok(()) } else { judge(skb, cx) };
+    let verdict = if is_allowed(cx) { Ok(()) } else { evaluate_policy(skb, cx) };
     (cx.flow.tuple.zone, cx.conn) = (0, cx.saved);
     verdict
 }

@@ -6,7 +6,7 @@ use skep_logic::End;
 use crate::context::Context;
 use crate::kernel::skb::Skb;
 use crate::observe::history::note_passed;
-use crate::pipeline::enforce::verdict::{is_allowed, judge};
+use crate::pipeline::enforce::verdict::{evaluate_policy, is_allowed};
 use crate::step::Step;
 
 /// Applies the policies of the local pods at the packet's ends. A pod's connection to itself is not
@@ -21,7 +21,7 @@ pub fn check(skb: Skb, cx: &mut Context) -> Step {
         let end = |pod: &Endpoint| End { ifindex: pod.ifindex, flags: pod.flags, netns: pod.netns };
         (cx.search.src, cx.search.dst) = (end(&cx.src), end(&cx.dst));
         cx.search.is_from_stack = cx.hook == TcProgram::PodIngress;
-        judge(skb, cx)?;
+        evaluate_policy(skb, cx)?;
     }
     note_passed(cx);
     Ok(())

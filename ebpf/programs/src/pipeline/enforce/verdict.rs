@@ -28,14 +28,14 @@ pub fn is_allowed(cx: &Context) -> bool {
 
 /// Evaluates the policies for the ends in `cx.search`, and keeps the verdict.
 #[inline(always)]
-pub fn judge(skb: Skb, cx: &mut Context) -> Step {
+pub fn evaluate_policy(skb: Skb, cx: &mut Context) -> Step {
     drop_if(cx.flow.transport == Transport::Truncated, Metric::DropMalformed)?;
     drop_if(cx.flow.transport == Transport::Fragment, Metric::DropFragment)?;
     cx.generation = generation();
     if cx.flow.transport == Transport::Error {
-        return judge_error(cx);
+        return evaluate_icmp_error(cx);
     }
-    let verdict = judge_flow(skb, cx);
+    let verdict = evaluate_flow(skb, cx);
     if verdict.is_err() && !cx.flow.is_syn() {
         demote_connection(&cx.conn);
     }
@@ -43,17 +43,17 @@ pub fn judge(skb: Skb, cx: &mut Context) -> Step {
 }
 
 #[global]
-fn judge_flow(skb: Skb, cx: &mut Context) -> Step {
+fn evaluate_flow(skb: Skb, cx: &mut Context) -> Step {
     let goes_on = !cx.conn.is(CtKind::NONE) && !cx.flow.is_syn();
-    let held = if goes_on { cx.conn.verdict(cx.generation) } else { 0 };
-    drop_if(held == CT_DENIED, reason(cx, denied(&cx.search.dst)))?;
+    let current = if goes_on { cx.conn.verdict(cx.generation) } else { 0 };
+    drop_if(current == CT_DENIED, reason(cx, denied(&cx.search.dst)))?;
     let opener = match goes_on {
         true if cx.conn.is_reply() => Opener::Destination,
         false if cx.ip.proto == PROTO_TCP && !cx.flow.opens => find_opener(skb, cx),
         _ => Opener::Source,
     };
     cx.key.set(&cx.flow.tuple);
-    cx.search.is_open = held & CT_ALLOWED != 0;
+    cx.search.is_open = current & CT_ALLOWED != 0;
     let is_picked_up = if goes_on { cx.conn.entry.flags & CT_PICKED_UP != 0 } else { cx.flow.is_midstream() };
     cx.search.is_guessed = is_picked_up && cx.flow.tuple.zone != ZONE_NODE;
     let verdict = evaluate_policies(cx, opener);
@@ -81,11 +81,11 @@ fn judge_flow(skb: Skb, cx: &mut Context) -> Step {
 
 /// An ICMP error passes if the connection that it is about does, or else like any ICMP packet.
 #[global]
-fn judge_error(cx: &mut Context) -> Step {
+fn evaluate_icmp_error(cx: &mut Context) -> Step {
     // The host stack sees a packet before it is masqueraded, when its replies have no key.
-    (cx.key, cx.rival) = (cx.flow.tuple.reversed(), cx.conn);
-    if (!cx.rival.is(CtKind::NONE) || (cx.search.is_from_stack && find_connection(&cx.key, &mut cx.rival, cx.now)))
-        && cx.rival.verdict(cx.generation) & CT_ALLOWED != 0
+    (cx.key, cx.clash) = (cx.flow.tuple.reversed(), cx.conn);
+    if (!cx.clash.is(CtKind::NONE) || (cx.search.is_from_stack && find_connection(&cx.key, &mut cx.clash, cx.now)))
+        && cx.clash.verdict(cx.generation) & CT_ALLOWED != 0
     {
         return Ok(());
     }

@@ -17,7 +17,7 @@ use crate::observe::event::note_decision;
 use crate::pipeline::track::{self, Opener};
 use crate::pipeline::{deliver, route};
 use crate::step::{Step, drop_if};
-use crate::table::address::{find_egress, find_link, is_of_stack, is_secondary, remote_flags};
+use crate::table::address::{find_egress, find_interface, is_of_stack, is_secondary, remote_flags};
 use crate::table::conntrack::{find_connection, generation, may_be_tracked, now};
 
 /// Gives a pod's packet the source address of its route. With `has_egress`, it gets the address in
@@ -94,7 +94,7 @@ fn is_current(skb: Skb, cx: &mut Context, out: u32) -> bool {
     if out != 0 && is_unchanged(cx, out) {
         return true;
     }
-    let is_same = (find_link(out, &mut cx.link) && cx.conn.entry.to.src == cx.link.addr(cx.ip.v4))
+    let is_same = (find_interface(out, &mut cx.interface) && cx.conn.entry.to.src == cx.interface.addr(cx.ip.v4))
         || ((out == 0 || route::find_source(skb, cx, out)) && cx.conn.entry.to.src == cx.egress.addr);
     if is_same {
         cx.conn.with_row(|row| row.backend = out);
@@ -118,7 +118,7 @@ fn prepare_masquerade(skb: Skb, cx: &mut Context, out: u32) -> bool {
     }
     track::prepare(skb, cx, CtKind::MASQUERADE.0, false);
     // A Service's backend may be outside the cluster.
-    let is_chained = may_be_tracked(&cx.flow.tuple) && track::has_rival(cx, false, false) && cx.rival.is_translated();
+    let is_chained = may_be_tracked(&cx.flow.tuple) && track::has_clash(cx, false, false) && cx.clash.is_translated();
     cx.conn.entry.flags = CT_SNAT | if is_chained { CT_CHAINED } else { 0 };
     (cx.conn.entry.to.src, cx.new.verdict, cx.new.backend) = (cx.egress.addr, verdict, out);
     true
@@ -183,7 +183,7 @@ fn is_contested(skb: Skb, cx: &mut Context) -> bool {
         return false;
     }
     cx.new.original = cx.key.reversed();
-    !find_connection(&cx.new.original, &mut cx.rival, cx.now)
+    !find_connection(&cx.new.original, &mut cx.clash, cx.now)
 }
 
 /// Tracks a flow that a host outside opens to a pod's address, so that replies keep that address.
@@ -194,7 +194,7 @@ pub fn spare_inbound(skb: Skb, cx: &mut Context) -> Step {
         return Ok(());
     }
     // The pod may have a masqueraded flow with the same ports.
-    if !vacate_tuple(skb, cx) && cx.rival.is(CtKind::MASQUERADE) && cx.flow.opens {
+    if !vacate_tuple(skb, cx) && cx.clash.is(CtKind::MASQUERADE) && cx.flow.opens {
         add_unmasqueraded(skb, cx, CtKind::REMAPPED.0)?;
         return rewrite_packet(skb, cx);
     }
@@ -220,15 +220,15 @@ pub fn spare_host(skb: Skb, cx: &mut Context) {
     }
 }
 
-/// Whether no connection has the replies to the packet. Otherwise it is in `cx.rival`.
+/// Whether no connection has the replies to the packet. Otherwise it is in `cx.clash`.
 #[global]
 fn vacate_tuple(skb: Skb, cx: &mut Context) -> bool {
     cx.now = now();
     cx.conn.entry.to.set(&cx.flow.tuple);
-    if track::has_rival(cx, false, false) && cx.flow.is_generic() && !cx.is_inbound() && skb.is_from_host() {
-        cx.rival.release();
+    if track::has_clash(cx, false, false) && cx.flow.is_generic() && !cx.is_inbound() && skb.is_from_host() {
+        cx.clash.release();
     }
-    cx.rival.is(CtKind::NONE)
+    cx.clash.is(CtKind::NONE)
 }
 
 #[global]

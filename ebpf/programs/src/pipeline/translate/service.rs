@@ -29,7 +29,7 @@ use crate::pipeline::{classify, route, track};
 use crate::rare::answer::{echo, reject};
 use crate::rare::wait::hand_over;
 use crate::step::Step;
-use crate::table::address::{find_egress, find_link, is_of_stack, is_pods, is_secondary, remote_flags};
+use crate::table::address::{find_egress, find_interface, is_of_stack, is_pods, is_secondary, remote_flags};
 use crate::table::inherited::is_inherited;
 use crate::table::service::Services;
 
@@ -133,8 +133,9 @@ fn is_for_kube_proxy(cx: &Context) -> bool {
 fn admit_inbound(skb: Skb, cx: &mut Context, found: Lookup) -> Lookup {
     if cx.hook == TcProgram::HostIngress && is_secondary(skb.ifindex()) {
         // Containers inside a pod with `hostNetwork` are behind a bridge of the host (ADR 298).
-        let is_served =
-            found == Lookup::Internal && find_link(skb.ifindex(), &mut cx.link) && cx.link.has_containers != 0;
+        let is_served = found == Lookup::Internal
+            && find_interface(skb.ifindex(), &mut cx.interface)
+            && cx.interface.has_containers != 0;
         return if is_served { Lookup::Found } else { Lookup::Unchanged };
     }
     let (flags, tuple) = (cx.picked.frontend.flags, &cx.flow.tuple);

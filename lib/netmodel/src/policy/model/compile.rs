@@ -100,8 +100,8 @@ impl PolicyModel {
         for (direction, is_audit) in TABLES {
             let key = |peer, ports| RowKey { subject, direction, is_audit, peer, ports };
             let range = key(first, Ports::ANY)..=key(last, Ports { proto: u8::MAX, port: u16::MAX, bits: u8::MAX });
-            let held = self.tables.state.rows.range(range).map(|(key, _)| *key);
-            for key in held.filter(|key| !wanted.contains_key(key)).collect::<Vec<_>>() {
+            let current = self.tables.state.rows.range(range).map(|(key, _)| *key);
+            for key in current.filter(|key| !wanted.contains_key(key)).collect::<Vec<_>>() {
                 self.tables.set_row(key, None);
             }
         }
@@ -112,11 +112,11 @@ impl PolicyModel {
 
     fn wanted(&self, subject: u32, only: Option<Only<'_>>) -> BTreeMap<RowKey, Row> {
         let mut rows = BTreeMap::<RowKey, Row>::new();
-        let Some((held, namespace)) = self.subjects.get(&subject).zip(self.namespace_of(subject)) else {
+        let Some((current, namespace)) = self.subjects.get(&subject).zip(self.namespace_of(subject)) else {
             return rows;
         };
         let (only, users) = only.unzip();
-        let selecting: Vec<_> = held.policies.iter().filter_map(|name| self.policies.get_key_value(name)).collect();
+        let selecting: Vec<_> = current.policies.iter().filter_map(|name| self.policies.get_key_value(name)).collect();
         for (direction, is_audit) in TABLES {
             let applies = |policy: &Policy| policy.enforced.is(direction) && (is_audit || !policy.is_audit);
             let entries = selecting.iter().copied().filter(|(_, entry)| applies(&entry.policy));
@@ -229,11 +229,11 @@ impl PolicyModel {
 
     /// The directions in which policies select an identity, for all its endpoints.
     fn compile_enforcement(&mut self, subject: u32) {
-        let enforced = self.subjects.get(&subject).map(|held| self.enforcement_of(held)).unwrap_or_default();
-        if let Some(held) = self.subjects.get_mut(&subject)
-            && held.enforced != enforced
+        let enforced = self.subjects.get(&subject).map(|subject| self.enforcement_of(subject)).unwrap_or_default();
+        if let Some(entry) = self.subjects.get_mut(&subject)
+            && entry.enforced != enforced
         {
-            held.enforced = enforced;
+            entry.enforced = enforced;
             self.refresh_endpoints_of(subject);
         }
     }
@@ -251,7 +251,7 @@ impl PolicyModel {
             let all = self.policies.range(ObjectName::new(namespace, "")..);
             all.take_while(move |(name, _)| name.namespace == namespace)
         });
-        candidates.filter(|(_, held)| self.selects(&held.policy, identity)).map(|(name, _)| name.clone()).collect()
+        candidates.filter(|(_, it)| self.selects(&it.policy, identity)).map(|(name, _)| name.clone()).collect()
     }
 }
 

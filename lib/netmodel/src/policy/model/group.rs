@@ -217,8 +217,8 @@ impl PolicyModel {
         if policies.is_empty() {
             return;
         }
-        for (&subject, held) in &self.subjects {
-            if held.policies.is_disjoint(&policies) {
+        for (&subject, entry) in &self.subjects {
+            if entry.policies.is_disjoint(&policies) {
                 continue;
             }
             if let Dirty::Peers(peers) = self.dirty.entry(subject).or_insert_with(|| Dirty::Peers(BTreeSet::new())) {

@@ -26,8 +26,8 @@ impl PolicyModel {
             let key = RowKey { subject, direction: Direction::Egress, is_audit, peer: OTHER_NODES, ports: Ports::ANY };
             let denies_pods = self.rows_for(key, UNKNOWN_POD).next().is_some();
             let wanted = if denies_pods { self.denied_host_ports(key) } else { BTreeMap::new() };
-            let held = self.rows_for(key, OTHER_NODES).map(|(key, _)| *key);
-            for key in held.filter(|key| !wanted.contains_key(key)).collect::<Vec<_>>() {
+            let current = self.rows_for(key, OTHER_NODES).map(|(key, _)| *key);
+            for key in current.filter(|key| !wanted.contains_key(key)).collect::<Vec<_>>() {
                 self.tables.set_row(key, None);
             }
             for (key, row) in wanted {

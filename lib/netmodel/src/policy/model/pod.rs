@@ -81,8 +81,8 @@ impl PolicyModel {
     fn set_pod(&mut self, name: ObjectName, identity: Identity, addresses: Vec<IpAddr>, is_remote: bool) {
         let was_local = self.local_identity(&name);
         let before = self.pods.get(&name).map(|entry| (entry.identity, entry.addresses.clone()));
-        let same = |held: &u32| self.identities.get(held).is_some_and(|entry| *entry.key == identity);
-        let kept = before.as_ref().map(|(held, _)| *held).filter(same);
+        let same = |it: &u32| self.identities.get(it).is_some_and(|entry| *entry.key == identity);
+        let kept = before.as_ref().map(|(it, _)| *it).filter(same);
         let id = kept.unwrap_or_else(|| self.acquire_identity(identity));
         self.pods.insert(name.clone(), PodEntry { identity: id, addresses: addresses.clone(), is_remote });
         if was_local != self.local_identity(&name) {

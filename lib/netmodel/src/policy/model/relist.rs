@@ -56,8 +56,8 @@ impl PolicyModel {
         policies: impl IntoIterator<Item = impl Deref<Target = K>>,
         upsert: fn(&mut Self, &K),
     ) {
-        let held = self.policies.keys().filter(|name| name.is_cluster_scoped() == is_cluster);
-        let mut stale: BTreeSet<ObjectName> = held.cloned().collect();
+        let current = self.policies.keys().filter(|name| name.is_cluster_scoped() == is_cluster);
+        let mut stale: BTreeSet<ObjectName> = current.cloned().collect();
         self.batch(|model| {
             for policy in policies {
                 stale.remove(&named(policy.metadata()));

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::PORT;
-use crate::link::{Sockets, serve};
+use crate::interface::{Sockets, serve};
 use crate::resolver::tests::Outside;
 
 const SEARCH: [&str; 4] = ["shop.svc.cluster.local.", "svc.cluster.local.", "cluster.local.", "corp.example."];

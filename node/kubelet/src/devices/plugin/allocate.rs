@@ -80,7 +80,8 @@ impl Plugins {
     pub(in crate::devices) fn statuses(&self, uid: &str, container: &str) -> Vec<ResourceStatus> {
         let (assignments, resources) = (self.assignments.of(uid), self.resources.lock());
         let status = |Assignment { resource, ids, .. }: Assignment| {
-            let devices = resources.get(&resource).filter(|held| held.plugin.is_ok()).map(|held| &held.devices);
+            let devices =
+                resources.get(&resource).filter(|resource| resource.plugin.is_ok()).map(|resource| &resource.devices);
             let health = |id: String| {
                 let health = match devices.and_then(|devices| devices.get(&id)) {
                     Some(true) => "Healthy",
@@ -91,23 +92,23 @@ impl Plugins {
             };
             ResourceStatus { resources: Some(ids.into_iter().map(health).collect()), name: resource }
         };
-        assignments.into_iter().filter(|held| held.container == container).map(status).collect()
+        assignments.into_iter().filter(|assignment| assignment.container == container).map(status).collect()
     }
 
     /// A container's devices, for the pod resources API.
     pub(in crate::devices) fn container_devices(&self, uid: &str, container: &str) -> Vec<ContainerDevices> {
         let (assignments, resources) = (self.assignments.of(uid), self.resources.lock());
-        let own = assignments.iter().filter(|held| held.container == container);
-        let ids = own.flat_map(|held| held.ids.iter().map(move |id| (&held.resource, id)));
+        let own = assignments.iter().filter(|assignment| assignment.container == container);
+        let ids = own.flat_map(|it| it.ids.iter().map(move |id| (&it.resource, id)));
         ids.flat_map(|(name, id)| describe(name, resources.get(name), id)).collect()
     }
 
     /// The plugin of a resource and its healthy devices. `None` if no plugin has offered it.
     fn offer(&self, resource: &str) -> Option<Result<(Plugin, Ids), String>> {
         let resources = self.resources.lock();
-        let held = resources.get(resource)?;
-        let plugin = held.plugin.clone().map_err(|_| format!("the device plugin of {resource} is not registered"));
-        Some(plugin.map(|plugin| (plugin, held.healthy().cloned().collect())))
+        let current = resources.get(resource)?;
+        let plugin = current.plugin.clone().map_err(|_| format!("the device plugin of {resource} is not registered"));
+        Some(plugin.map(|plugin| (plugin, current.healthy().cloned().collect())))
     }
 }
 
@@ -120,13 +121,14 @@ pub(in super::super) async fn allocate(context: &SharedContext, pod: &Pod, key: 
         // After a reboot, devices work only once their plugin is back.
         let Some((plugin, mut free)) = plugins.offer(limit.resource).transpose()? else { continue };
         let reusable = reusable.entry(limit.resource).or_default();
-        let is_own = |held: &Assignment| held.container == limit.container && held.resource == limit.resource;
+        let is_own = |it: &Assignment| it.container == limit.container && it.resource == limit.resource;
         let ids = match plugins.assignments.of(&key.uid).into_iter().find(is_own) {
-            Some(held) => held.ids,
+            Some(current) => current.ids,
             None => {
-                for held in plugins.assignments.all().values().flatten().filter(|held| held.resource == limit.resource)
+                for assignment in
+                    plugins.assignments.all().values().flatten().filter(|it| it.resource == limit.resource)
                 {
-                    free.retain(|id| !held.ids.contains(id));
+                    free.retain(|id| !assignment.ids.contains(id));
                 }
                 let assignment = assign(plugin, &limit, reusable, &free).await?;
                 let ids = assignment.ids.clone();
@@ -182,7 +184,7 @@ pub(in super::super) async fn before_start(
     let on_node = |path: &str| kubelet_dir::to_node(&context.options.root_dir, Path::new(path)).display().to_string();
     let mut added = Additions::default();
     for Assignment { resource, ids, answer, .. } in
-        plugins.assignments.of(uid).into_iter().filter(|held| held.container == container)
+        plugins.assignments.of(uid).into_iter().filter(|it| it.container == container)
     {
         if let Some((mut plugin, _)) = plugins.offer(&resource).transpose()?
             && plugin.options.pre_start_required

@@ -109,7 +109,7 @@ async fn follow(context: SharedContext, name: String, plugin: Plugin) {
                 list.devices.iter().filter_map(|one| Some((one.id.clone(), one.topology.clone()?))).collect();
             let devices: BTreeMap<_, _> =
                 list.devices.into_iter().map(|one| (one.id, one.health == "Healthy")).collect();
-            let is_same = |held: &Resource| held.devices == devices && held.topology == topology;
+            let is_same = |it: &Resource| it.devices == devices && it.topology == topology;
             if is_current && plugins.resources.lock().get(&name).is_some_and(is_same) {
                 continue;
             }

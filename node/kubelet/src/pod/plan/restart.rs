@@ -36,13 +36,15 @@ pub(crate) fn at_exit(spec: &PodSpec, container: &v1::Container, code: i32) -> A
 
 /// The number of restarts of all containers, including one that is due.
 pub(crate) fn round(spec: &PodSpec, runtime: &Runtime) -> u32 {
-    let rounds = runtime.containers.iter().map(|held| held.round + u32::from(ends_round(spec, held).is_some()));
+    let rounds =
+        runtime.containers.iter().map(|container| container.round + u32::from(ends_round(spec, container).is_some()));
     rounds.max().unwrap_or(0)
 }
 
 /// The container, if the exit of this instance restarts all containers.
-pub(super) fn ends_round<'a>(spec: &'a PodSpec, held: &Container) -> Option<&'a v1::Container> {
-    let code = held.exit()?.code;
-    let container = spec.init_containers.iter().flatten().chain(&spec.containers).find(|own| own.name == held.name)?;
+pub(super) fn ends_round<'a>(spec: &'a PodSpec, instance: &Container) -> Option<&'a v1::Container> {
+    let code = instance.exit()?.code;
+    let container =
+        spec.init_containers.iter().flatten().chain(&spec.containers).find(|own| own.name == instance.name)?;
     (at_exit(spec, container, code) == AtExit::RestartAll).then_some(container)
 }

@@ -148,7 +148,7 @@ fn a_container_restarts_if_its_resize_policy_says_so() {
     world.applied = Applied { containers: resources_of(&before), pod: Some(resources_of(&before)) };
     assert_eq!(world.lines(), ["stop a.0 Resized"]);
     // The container exits with 0 and still restarts, after the pod's cgroup is set.
-    world.runtime.containers.iter_mut().find(|held| held.name == "a").unwrap().state = exited(0);
+    world.runtime.containers.iter_mut().find(|container| container.name == "a").unwrap().state = exited(0);
     world.restarting.insert("a.0".to_owned());
     assert_eq!(world.lines(), ["resize "]);
     world.applied.pod = Some(resources_of(world.pod.spec.as_ref().unwrap()));
@@ -274,7 +274,7 @@ fn termination_stops_sidecars_last_and_then_the_sandbox() {
     let mut world = world(with_inits("Always")).sandbox("s", 0, true).has("side", 0, running()).has("a", 0, running());
     world.stop = true;
     assert_eq!(world.lines(), ["stop a.0 PodEnds"]);
-    world.runtime.containers.retain(|held| held.name != "a");
+    world.runtime.containers.retain(|container| container.name != "a");
     assert_eq!(world.lines(), ["stop side.0 PodEnds"]);
     world.busy.insert("side".to_owned());
     assert!(world.lines().is_empty());

@@ -71,7 +71,7 @@ impl World {
     }
 
     fn build(&self) -> PodStatus {
-        let ids: BTreeSet<String> = self.runtime.containers.iter().map(|held| held.id.clone()).collect();
+        let ids: BTreeSet<String> = self.runtime.containers.iter().map(|container| container.id.clone()).collect();
         build(&StatusInput {
             pod: &self.pod,
             runtime: &self.runtime,
@@ -97,7 +97,7 @@ impl World {
     fn summary(&self) -> String {
         let status = self.build();
         let mut conditions = status.conditions.unwrap();
-        assert_eq!(conditions.extract_if(.., |held| held.type_ == "PodScheduled" && held.status == "True").count(), 1);
+        assert_eq!(conditions.extract_if(.., |it| it.type_ == "PodScheduled" && it.status == "True").count(), 1);
         let conditions: Vec<String> =
             conditions.iter().map(|condition| format!("{}={}", condition.type_, &condition.status[..1])).collect();
         format!("{} {}", status.phase.unwrap(), conditions.join(" "))
@@ -149,8 +149,8 @@ fn transition_times_move_only_with_their_condition() {
     assert_eq!(status.start_time, Some(Time(at(5))));
     let old: Time = skep_codec::from_value(json!("2020-01-01T00:00:00Z")).unwrap();
     let time = |type_: &str| {
-        let held = status.conditions.iter().flatten().find(|condition| condition.type_ == type_).unwrap();
-        held.last_transition_time.clone().unwrap()
+        let current = status.conditions.iter().flatten().find(|condition| condition.type_ == type_).unwrap();
+        current.last_transition_time.clone().unwrap()
     };
     assert_eq!(time("Ready"), old);
     assert_eq!(time("ContainersReady"), Time(at(100)));
@@ -261,7 +261,7 @@ fn an_eviction_sets_disruption_target_once() {
     for _ in 0..2 {
         let status = evicted.build();
         let told = status.conditions.iter().flatten().filter(|condition| condition.type_ == "DisruptionTarget");
-        let told: Vec<_> = told.map(|held| (held.reason.as_deref(), held.message.as_deref())).collect();
+        let told: Vec<_> = told.map(|it| (it.reason.as_deref(), it.message.as_deref())).collect();
         assert_eq!(told, [(Some("TerminationByKubelet"), Some("low"))]);
         evicted.pod.status = Some(status);
     }
@@ -320,7 +320,7 @@ fn a_resize_is_reported_until_it_is_complete() {
     let container = &status["containerStatuses"][0];
     assert_eq!((&container["allocatedResources"], &container["resources"]), (&json!({"cpu": "2"}), &of("1")));
     let told: Vec<_> = status["conditions"].as_array().unwrap()[4..6].iter().collect();
-    let told: Vec<_> = told.iter().map(|held| (&held["type"], &held["reason"], &held["observedGeneration"])).collect();
+    let told: Vec<_> = told.iter().map(|it| (&it["type"], &it["reason"], &it["observedGeneration"])).collect();
     assert_eq!(
         told,
         [

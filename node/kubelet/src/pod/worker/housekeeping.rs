@@ -19,7 +19,7 @@ use super::{Eviction, RESYNC, VOLUMES, Worker, is_new, log_failure, terminal, un
 use crate::clock::is_within;
 use crate::config::forbidden_sysctl;
 use crate::eviction::refusal;
-use crate::volume::Occasion;
+use crate::volume::Trigger;
 
 /// How long the status shows `ErrImagePull` before `ImagePullBackOff`.
 const PULL_ERROR_SHOWN: Duration = Duration::from_secs(2);
@@ -120,7 +120,7 @@ impl Worker {
         if self.gone {
             // A force-deleted pod must not block its replacement.
             self.context.host_ports.release(&self.key.uid);
-            self.context.devices.plugins.dismiss(&self.key.uid);
+            self.context.devices.plugins.release_admission(&self.key.uid);
         }
         if self.gone || self.released || self.failed.is_some() || terminal(&self.pod) {
             return;
@@ -185,7 +185,7 @@ impl Worker {
         if !can_start || !self.volumes.begin_if_due(&self.pod.metadata, now) {
             return;
         }
-        let work = sandbox::ensure_volumes(self.context.clone(), self.pod.clone(), self.key.clone(), Occasion::Update);
+        let work = sandbox::ensure_volumes(self.context.clone(), self.pod.clone(), self.key.clone(), Trigger::Update);
         let key = self.key.clone();
         self.spawn(VOLUMES, async move { log_failure(&key, work.await.map_err(crate::chain)).await });
     }
@@ -195,7 +195,7 @@ impl Worker {
         if !self.tasks.is_busy(RESTART_VOLUMES) {
             self.volumes.done = CancellationToken::new();
             let (context, done) = (self.context.clone(), self.volumes.done.clone());
-            let work = sandbox::ensure_volumes(context, self.pod.clone(), self.key.clone(), Occasion::Restart);
+            let work = sandbox::ensure_volumes(context, self.pod.clone(), self.key.clone(), Trigger::Restart);
             // After a failure, which is reported as an Event, the container gets the old files.
             self.spawn(RESTART_VOLUMES, work.inspect(move |_| done.cancel()).map(|_| None));
         }
@@ -214,16 +214,16 @@ impl Worker {
             return;
         }
         for container in containers(&self.pod).filter(|container| !self.tasks.is_busy(&container.name)) {
-            let Some(held) = runtime.latest(&container.name) else { continue };
-            let Some(exit) = held.exit() else { continue };
+            let Some(instance) = runtime.latest(&container.name) else { continue };
+            let Some(exit) = instance.exit() else { continue };
             let waits = self.backoffs.waiting(&plan::backoff_key(container), exit.finished, now).is_some();
-            if waits && self.reported_backoffs.insert(held.id.clone()) {
+            if waits && self.reported_backoffs.insert(instance.id.clone()) {
                 let name = &container.name;
                 let pod = format!("{}_{}({})", self.key.name, self.key.namespace, self.key.uid);
                 let text = format!("Back-off restarting failed container {name} in pod {pod}");
                 self.context.recorder.warning(&self.pod, Some(name), "BackOff", text);
             }
         }
-        self.reported_backoffs.retain(|id| runtime.containers.iter().any(|held| held.id == *id));
+        self.reported_backoffs.retain(|id| runtime.containers.iter().any(|container| container.id == *id));
     }
 }

@@ -59,9 +59,9 @@ impl Worker {
     /// Allocates the desired resources, and tracks a resize. Returns the resources applied to the
     /// pod's cgroups.
     pub(super) fn allocate(&mut self, runtime: &Runtime) -> Applied {
-        self.resources
-            .restarting
-            .retain(|id| runtime.containers.iter().any(|held| held.id == *id && is_latest(runtime, held)));
+        self.resources.restarting.retain(|id| {
+            runtime.containers.iter().any(|container| container.id == *id && is_latest(runtime, container))
+        });
         if self.gone {
             // A force-deleted pod must not block its replacement.
             self.context.allocations.remove(&self.key.uid);
@@ -84,7 +84,7 @@ impl Worker {
             self.report_resize("ResizeStarted", "Pod resize started", None);
         }
         if let Some(deferred) = &self.resources.allocation.deferred
-            && before.deferred.is_none_or(|held| held.generation != deferred.generation)
+            && before.deferred.is_none_or(|it| it.generation != deferred.generation)
         {
             let mut spec = self.pod.spec.clone().unwrap_or_default();
             set_resources(&mut spec, &self.resources.wanted);
@@ -132,6 +132,6 @@ impl Worker {
     }
 }
 
-fn is_latest(runtime: &Runtime, held: &super::super::Container) -> bool {
-    runtime.latest(&held.name).is_some_and(|latest| latest.id == held.id)
+fn is_latest(runtime: &Runtime, instance: &super::super::Container) -> bool {
+    runtime.latest(&instance.name).is_some_and(|latest| latest.id == instance.id)
 }

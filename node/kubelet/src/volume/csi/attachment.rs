@@ -40,11 +40,11 @@ pub(super) async fn wait(context: &SharedContext, volume: &Volume) -> Result<Has
     let api = Api::<VolumeAttachment>::all(context.client.clone());
     let attached = async {
         loop {
-            let held = api
+            let attachment = api
                 .get_opt(&name)
                 .await
                 .map_err(|error| format!("cannot read VolumeAttachment: {}", crate::chain(error)))?;
-            let status = held.and_then(|held| held.status).unwrap_or_default();
+            let status = attachment.and_then(|it| it.status).unwrap_or_default();
             if status.attached {
                 return Ok(status.attachment_metadata.unwrap_or_default().into_iter().collect());
             }

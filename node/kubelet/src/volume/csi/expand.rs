@@ -118,9 +118,9 @@ fn pending<'a>(source: &'a Source<'_>) -> Option<(&'a PersistentVolumeClaim, Qua
     if resize.is_some_and(|resize| !["NodeResizePending", IN_PROGRESS].contains(&resize.as_str())) {
         return None;
     }
-    let held = status.capacity.as_ref()?.get(STORAGE)?;
+    let current = status.capacity.as_ref()?.get(STORAGE)?;
     let capacity = source.persistent.as_ref()?.capacity.as_ref()?.get(STORAGE)?;
-    (whole(held)? < whole(capacity)?).then(|| (claim, capacity.clone()))
+    (whole(current)? < whole(capacity)?).then(|| (claim, capacity.clone()))
 }
 
 /// The claim after the expansion, or after a failure.
@@ -144,13 +144,13 @@ fn with_result(
         }
         Err(Failure { message, is_final, is_infeasible }) => {
             // The user has requested another size since the failure.
-            let is_taken_back = is_final && wants_other && conditions.iter().any(|held| held.type_ == FAILED);
+            let is_taken_back = is_final && wants_other && conditions.iter().any(|condition| condition.type_ == FAILED);
             if is_infeasible || is_taken_back {
                 let statuses = status.allocated_resource_statuses.get_or_insert_default();
                 statuses.insert(STORAGE.to_owned(), INFEASIBLE.to_owned());
             }
             let is_same =
-                |held: &PersistentVolumeClaimCondition| held.type_ == FAILED && held.message.as_ref() == Some(&message);
+                |it: &PersistentVolumeClaimCondition| it.type_ == FAILED && it.message.as_ref() == Some(&message);
             if !conditions.iter().any(is_same) {
                 conditions.retain(|condition| condition.type_ != FAILED);
                 conditions.push(PersistentVolumeClaimCondition {

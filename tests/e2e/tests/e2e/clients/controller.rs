@@ -196,8 +196,8 @@ async fn lead(replica: Arc<Replica>) -> kube::Result<()> {
 async fn hold(replica: &Replica) -> kube::Result<bool> {
     let leases = Api::<Lease>::default_namespaced(replica.client.clone());
     let now = Timestamp::now();
-    let held = leases.get_opt(LEASE).await?;
-    if let Some(spec) = held.as_ref().and_then(|lease| lease.spec.as_ref())
+    let current = leases.get_opt(LEASE).await?;
+    if let Some(spec) = current.as_ref().and_then(|lease| lease.spec.as_ref())
         && spec.holder_identity.as_deref() != Some(replica.name)
         && let Some(MicroTime(renewed)) = spec.renew_time
         && now.duration_since(renewed).as_secs() < i64::from(spec.lease_duration_seconds.unwrap_or_default())
@@ -207,7 +207,7 @@ async fn hold(replica: &Replica) -> kube::Result<bool> {
     let mine = Lease {
         metadata: ObjectMeta {
             name: Some(LEASE.to_owned()),
-            resource_version: held.as_ref().and_then(Lease::resource_version),
+            resource_version: current.as_ref().and_then(Lease::resource_version),
             ..ObjectMeta::default()
         },
         spec: Some(LeaseSpec {
@@ -218,7 +218,7 @@ async fn hold(replica: &Replica) -> kube::Result<bool> {
         }),
     };
     let params = PostParams::default();
-    let taken = match held {
+    let taken = match current {
         Some(_) => leases.replace(LEASE, &params, &mine).await,
         None => leases.create(&params, &mine).await,
     };

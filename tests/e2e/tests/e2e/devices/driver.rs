@@ -78,8 +78,8 @@ impl Driver {
     /// Each device is a file with the claim's configuration, a device file, and a hook.
     async fn prepare(&self, claim: &dra::Claim) -> Result<Vec<dra::Device>> {
         let client = crate::client(&self.kubeconfig).await?;
-        let held = Api::<ResourceClaim>::namespaced(client, &claim.namespace).get(&claim.name).await?;
-        let allocated = held.status.unwrap().allocation.unwrap().devices.unwrap();
+        let current = Api::<ResourceClaim>::namespaced(client, &claim.namespace).get(&claim.name).await?;
+        let allocated = current.status.unwrap().allocation.unwrap().devices.unwrap();
         let mut text =
             allocated.config.into_iter().flatten().map(|config| config.opaque.unwrap().parameters.0["text"].clone());
         let text = text.next_back().and_then(|text| text.as_str().map(str::to_owned)).unwrap_or_default();

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use skep_bpf::Options;
-use skep_netns::{Cluster, LINK, Setup, write_sysctl};
+use skep_netns::{Cluster, INTERFACE, Setup, write_sysctl};
 use skep_testkit::wait_until;
 use tokio::sync::watch;
 
@@ -151,14 +151,14 @@ impl<'a> Site<'a> {
         node.kill();
         node.revive().unwrap();
         node.pods.iter().for_each(|pod| node.adopt(pod).unwrap());
-        self.sync_links();
+        self.sync_interfaces();
         self.publish();
     }
 
     /// Runs `ip` on the first node. It may fail, as when shrinking has removed what it deletes.
     pub(super) fn configure(&self, command: &str) {
         let _ = self.ip("node1", command);
-        self.sync_links();
+        self.sync_interfaces();
     }
 
     /// In `command`, `@NAME` is an address, `/NAME` also has its prefix length, and `%NAME` is a
@@ -181,24 +181,25 @@ impl<'a> Site<'a> {
         for (host, command) in WIRING {
             self.ip(host, command).unwrap();
         }
-        for conf in ["all", LINK, "nic2"] {
+        for conf in ["all", INTERFACE, "nic2"] {
             write_sysctl(outside, &format!("net/ipv4/conf/{conf}/rp_filter"), "0").unwrap();
             write_sysctl(&self.cluster.nodes[0].netns, &format!("net/ipv4/conf/{conf}/send_redirects"), "0").unwrap();
         }
         // Neighbor discovery needs a link-local address, which also shows that the carrier is up.
-        for (host, nic) in [("node1", LINK), ("node2", LINK), ("outside", LINK), ("node1", "nic2"), ("outside", "nic2")]
+        for (host, nic) in
+            [("node1", INTERFACE), ("node2", INTERFACE), ("outside", INTERFACE), ("node1", "nic2"), ("outside", "nic2")]
         {
             let mut show = Host::named(&self.cluster, host).netns.command("ip").unwrap();
             show.args(["-6", "address", "show", "dev", nic, "scope", "link", "-tentative"]);
             wait_until("a link-local address", Duration::from_mins(1), || Ok(!show.output()?.stdout.is_empty()))
                 .unwrap();
         }
-        self.sync_links();
+        self.sync_interfaces();
     }
 
-    fn sync_links(&self) {
+    fn sync_interfaces(&self) {
         if self.kube_proxy.is_none() {
-            self.cluster.sync_links().unwrap();
+            self.cluster.sync_interfaces().unwrap();
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde_json::{Value, json};
 use skep_netmodel::RoutingMode;
-use skep_netns::{Cluster, LINK, Member, OUTSIDE, OUTSIDE_V6, Setup, write_sysctl};
+use skep_netns::{Cluster, INTERFACE, Member, OUTSIDE, OUTSIDE_V6, Setup, write_sysctl};
 use skep_testkit::Netns;
 
 use super::table::{BACKENDS, Cell, POLICIES};
@@ -85,7 +85,7 @@ pub(super) fn cluster_with(routing: &str, setup: Setup) -> Cluster {
         }
         write_sysctl(netns, "net/ipv4/icmp_ratemask", "0").unwrap();
         write_sysctl(netns, "net/ipv6/icmp/ratemask", "\n").unwrap();
-        for conf in ["ipv4/conf/all".to_owned(), format!("ipv4/conf/{LINK}"), format!("ipv6/conf/{LINK}")] {
+        for conf in ["ipv4/conf/all".to_owned(), format!("ipv4/conf/{INTERFACE}"), format!("ipv6/conf/{INTERFACE}")] {
             write_sysctl(netns, &format!("net/{conf}/accept_redirects"), "0").unwrap();
         }
     }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde_json::json;
 use skep_abi::{PROTO_TCP, PROTO_UDP};
-use skep_bpf::{Explainer, Question, Surroundings, Verdict};
+use skep_bpf::{ExplainContext, Explainer, Question, Verdict};
 use skep_netns::{NODE, Try};
 
 use super::Stage;
@@ -38,7 +38,7 @@ fn the_explanation_is_what_connections_do() {
                 "ingress": [{"from": [{"ipBlock": {"cidr": "0.0.0.0/0", "except": ["10.42.0.0/30"]}}]}]}),
         ),
     ];
-    let around = Surroundings {
+    let around = ExplainContext {
         netns: stage.world.pods.iter().map(|pod| (pod.address.into(), pod.netns.path())).collect(),
         policies: None,
     };

@@ -10,8 +10,8 @@ use skep_codec::from_value;
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
 use skep_netmodel::{ClusterNetworkPolicy, PolicyModel, Protocol};
 use skep_netns::{
-    Cluster, LINK, Member, OUTSIDE, OUTSIDE_V6, POD_PORT, Server, Setup, ask, backend, call, call_at, datagrams_at,
-    node_port, service, there_and_back,
+    Cluster, INTERFACE, Member, OUTSIDE, OUTSIDE_V6, POD_PORT, Server, Setup, ask, backend, call, call_at,
+    datagrams_at, node_port, service, there_and_back,
 };
 use skep_testkit::Netns;
 
@@ -136,7 +136,7 @@ fn the_hosts_other_addresses_are_covered_too() {
     let (node, outside) = (stage.node(), &stage.cluster.outside);
     for (address, via) in ["198.51.100.7", "2001:db8::7"].into_iter().zip(&node.spec.addresses) {
         node.netns.ip(&["address", "add", address, "dev", "lo"]).unwrap();
-        outside.ip(&["route", "add", address, "via", &via.to_string(), "dev", LINK]).unwrap();
+        outside.ip(&["route", "add", address, "via", &via.to_string(), "dev", INTERFACE]).unwrap();
         call_at(outside, (address.parse::<IpAddr>().unwrap(), OPEN).into()).unwrap();
         for client in [outside, &node.pods[0].netns] {
             stage.expect(client, (address.parse().unwrap(), CLOSED), Some(INGRESS));
@@ -165,7 +165,7 @@ fn egress_rules_cover_only_the_nodes_own_connections() {
 }
 
 #[test]
-fn node_ports_are_judged_as_the_client_calls_them() {
+fn node_ports_are_evaluated_as_the_client_calls_them() {
     for routing in [Native, Vxlan] {
         let mut stage = Stage::new(routing);
         let mut changes = Vec::new();
@@ -200,7 +200,7 @@ fn a_flow_that_xdp_forwards_is_denied_too() {
 }
 
 #[test]
-fn open_connections_are_judged_by_their_opener_also_after_a_restart() {
+fn open_connections_are_evaluated_by_their_opener_also_after_a_restart() {
     let mut stage = Stage::new(Native);
     let own = stage.node().spec.addresses[0];
     let connect = |port| call_at(&stage.cluster.outside, (own, port).into()).unwrap().2;

@@ -51,7 +51,7 @@ pub(crate) fn rises(node: &Member, metric: Metric, by: u64, f: impl FnOnce()) {
 /// The first policy allows connections in one direction only. Those that were opened in it
 /// continue, whichever end sends first, and the others are denied.
 #[test]
-fn a_connection_older_than_all_policies_is_judged_by_its_opener() {
+fn a_connection_older_than_all_policies_is_evaluated_by_its_opener() {
     for (allowed, denied_by) in [("ingress", Metric::DropEgressPolicy), ("egress", Metric::DropIngressPolicy)] {
         let cluster = Cluster::new(&Setup { pods: 2, ..Setup::default() });
         let (node, selected) = (&cluster.nodes[0], cluster.pod(0, 1));

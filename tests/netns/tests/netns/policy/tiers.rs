@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddrV4};
 
 use serde_json::{Value, json};
 use skep_abi::{IDENTITIES, Ip, Peer, Versioned};
-use skep_bpf::{Explainer, Surroundings};
+use skep_bpf::{ExplainContext, Explainer};
 use skep_netns::{Try, write_element};
 
 use super::Stage;
@@ -26,7 +26,7 @@ fn decision(stage: &mut Stage) -> (bool, String) {
     let one = Try { from: stage.address("y", "a"), to: SocketAddrV4::new(stage.address("x", "a"), 80), udp: false };
     let reached = stage.check("tiers")[&one];
     let netns = stage.world.pods.iter().map(|pod| (pod.address.into(), pod.netns.path())).collect();
-    let (inspector, around) = (stage.world.datapath().inspect(), Surroundings { netns, policies: None });
+    let (inspector, around) = (stage.world.datapath().inspect(), ExplainContext { netns, policies: None });
     let explain = || Explainer::open(&inspector, &around).unwrap().explain(&question(&one)).unwrap();
     let steps = stage.world.node.enter(explain).unwrap().steps;
     (reached, steps.into_iter().find(|step| step.at.starts_with("ingress policy")).unwrap().decision)

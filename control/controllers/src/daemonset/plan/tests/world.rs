@@ -143,7 +143,7 @@ impl World {
     pub(super) fn step_pod(&mut self, index: usize) -> bool {
         let Some(pod) = self.pods.get(index).filter(|pod| is_controlled_by(&pod.metadata, "d")) else { return false };
         let node = target_node(pod).unwrap().to_owned();
-        let exists = self.nodes.iter().any(|held| name(held.as_ref()) == node);
+        let exists = self.nodes.iter().any(|it| name(it.as_ref()) == node);
         let broken = pod.spec.as_ref().unwrap().containers[0].image.as_deref() == Some(BROKEN);
         // The pod garbage collector deletes bound pods of a node that is gone.
         if is_terminating(pod) || !exists && pod::node_name(pod).is_some() {

@@ -80,10 +80,11 @@ impl World {
             }
             Step::Update { mut new, from } => {
                 self.assert_alone(&new, from);
-                let held = self.sets.iter_mut().find(|set| set.metadata.uid == new.metadata.uid).unwrap();
+                let current = self.sets.iter_mut().find(|set| set.metadata.uid == new.metadata.uid).unwrap();
                 // As the API server does. It tells the Deployment that the status is stale.
-                new.metadata.generation = held.metadata.generation.map(|old| old + i64::from(new.spec != held.spec));
-                *held = *new;
+                new.metadata.generation =
+                    current.metadata.generation.map(|old| old + i64::from(new.spec != current.spec));
+                *current = *new;
             }
             Step::Delete(gone) => {
                 let uid = gone.metadata.uid.as_deref().unwrap();

@@ -147,11 +147,11 @@ impl World {
 
     fn patch(&mut self, pod: &Pod, patch: &Value) {
         let uid = objects::uid(pod);
-        let Some(held) = self.find(uid) else { return };
+        let Some(current) = self.find(uid) else { return };
         for (key, value) in patch["metadata"].as_object().unwrap() {
             match key.as_str() {
-                "finalizers" => held.metadata.finalizers = from_value(value.clone()).unwrap(),
-                "ownerReferences" => held.metadata.owner_references = from_value(value.clone()).unwrap(),
+                "finalizers" => current.metadata.finalizers = from_value(value.clone()).unwrap(),
+                "ownerReferences" => current.metadata.owner_references = from_value(value.clone()).unwrap(),
                 _ => {}
             }
         }

@@ -97,8 +97,8 @@ impl World {
             if is_killed() {
                 return true;
             }
-            let held = self.claims.get_mut(name(claim.as_ref())).unwrap();
-            Arc::make_mut(held).metadata.owner_references = (!owners.is_empty()).then_some(owners);
+            let current = self.claims.get_mut(name(claim.as_ref())).unwrap();
+            Arc::make_mut(current).metadata.owner_references = (!owners.is_empty()).then_some(owners);
         }
         for gone in &changes.delete {
             if is_killed() {
@@ -114,7 +114,7 @@ impl World {
             if is_killed() {
                 return true;
             }
-            assert!(self.pods.iter().all(|held| held.metadata.name != pod.metadata.name), "two pods of one ordinal");
+            assert!(self.pods.iter().all(|it| it.metadata.name != pod.metadata.name), "two pods of one ordinal");
             self.created += 1;
             pod.metadata.uid = Some(self.created.to_string());
             pod.status = Some(from_value(json!({"phase": "Pending"})).unwrap());
@@ -152,12 +152,12 @@ impl World {
 
     /// The garbage collector deletes the claims whose pod is gone. Returns whether there were any.
     pub(super) fn collect_claims(&mut self) -> bool {
-        let (held, pods) = (self.claims.len(), &self.pods);
+        let (claim_count, pods) = (self.claims.len(), &self.pods);
         let is_gone = |owner: &OwnerReference| {
             owner.kind == "Pod" && pods.iter().all(|pod| pod.metadata.uid.as_ref() != Some(&owner.uid))
         };
         self.claims.retain(|_, claim| !claim.metadata.owner_references.iter().flatten().any(is_gone));
-        self.claims.len() < held
+        self.claims.len() < claim_count
     }
 
     /// Runs the controller, the pods and the garbage collector until nothing changes.

@@ -111,9 +111,9 @@ fn requested_address_is_validated() {
           allocated"]
     );
     assert!(allocate(&mut asked("10.96.255.255"), None, &pools).is_err());
-    let mut held = asked("10.96.0.10");
-    held.cluster_ips = Some(vec!["10.96.0.10".to_owned()]);
-    allocate(&mut held.clone(), Some(&held), &pools).unwrap();
+    let mut current = asked("10.96.0.10");
+    current.cluster_ips = Some(vec!["10.96.0.10".to_owned()]);
+    allocate(&mut current.clone(), Some(&current), &pools).unwrap();
 }
 
 #[test]

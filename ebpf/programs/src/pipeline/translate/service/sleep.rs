@@ -23,7 +23,7 @@ pub(super) fn admit_to_sleeper(skb: Skb, cx: &Context) -> Lookup {
             note_use(cx.picked.frontend.service);
         }
         Lookup::Found
-    } else if skb.has_waited_in_vain() {
+    } else if skb.is_wait_expired() {
         Lookup::NoBackend
     } else {
         Lookup::Waits

@@ -63,9 +63,12 @@ impl Sockets {
     ///
     /// # Errors
     /// The interface or the address does not exist, or another process uses the port.
-    pub(crate) fn open(link: &str, address: IpAddr) -> io::Result<Self> {
+    pub(crate) fn open(interface: &str, address: IpAddr) -> io::Result<Self> {
         let address = SocketAddr::from((address, PORT));
-        Ok(Self { udp: UdpSocket::from_std(bind_udp(Some(link), address)?.into())?, tcp: bind_tcp(link, address)? })
+        Ok(Self {
+            udp: UdpSocket::from_std(bind_udp(Some(interface), address)?.into())?,
+            tcp: bind_tcp(interface, address)?,
+        })
     }
 
     /// Adopts the sockets that another server has opened. Also returns their interface and address.
@@ -74,8 +77,8 @@ impl Sockets {
     /// The interface no longer exists.
     pub(crate) fn adopt([udp, tcp]: [OwnedFd; 2]) -> io::Result<((String, IpAddr), Self)> {
         let (udp, tcp) = (UdpSocket::from_std(udp.into())?, TcpListener::from_std(tcp.into())?);
-        let link = String::from_utf8_lossy(&udp.device()?.unwrap_or_default()).into_owned();
-        Ok(((link, udp.local_addr()?.ip()), Self { udp, tcp }))
+        let interface = String::from_utf8_lossy(&udp.device()?.unwrap_or_default()).into_owned();
+        Ok(((interface, udp.local_addr()?.ip()), Self { udp, tcp }))
     }
 }
 
@@ -100,12 +103,12 @@ pub fn reserve(address: IpAddr) -> io::Result<OwnedFd> {
     bind_udp(None, (address, PORT).into())
 }
 
-fn bind_udp(link: Option<&str>, address: SocketAddr) -> io::Result<OwnedFd> {
+fn bind_udp(interface: Option<&str>, address: SocketAddr) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(family, SockType::Datagram, flags, None)?;
-    if let Some(link) = link {
-        setsockopt(&socket, sockopt::BindToDevice, &link.into())?;
+    if let Some(interface) = interface {
+        setsockopt(&socket, sockopt::BindToDevice, &interface.into())?;
     }
     // Several sockets share the address, and another DNS server on the node may use the port on all
     // addresses. The kernel prefers the socket that is bound to the packet's interface.
@@ -114,9 +117,9 @@ fn bind_udp(link: Option<&str>, address: SocketAddr) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-fn bind_tcp(link: &str, address: SocketAddr) -> io::Result<TcpListener> {
+fn bind_tcp(interface: &str, address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    socket.bind_device(Some(link.as_bytes()))?;
+    socket.bind_device(Some(interface.as_bytes()))?;
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
@@ -347,15 +350,15 @@ mod tests {
         question.add_query(Query::query("a.b.svc.cluster.local.".parse().unwrap(), RecordType::A));
         let question = question.to_vec().unwrap();
         let framed = [&u16::try_from(question.len()).unwrap().to_be_bytes()[..], &question].concat();
-        let mut held = Vec::new();
+        let mut current = Vec::new();
         for _ in 0..=within_file_limit(CONNECTIONS_MAX, 32) {
             let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
             stream.write_all(&framed).await.unwrap();
             let mut answer = vec![0; usize::from(stream.read_u16().await.unwrap())];
             stream.read_exact(&mut answer).await.unwrap();
-            held.push(stream);
+            current.push(stream);
         }
-        let _closed = held[0].write_all(&framed).await;
-        assert!(held[0].read_u16().await.is_err(), "the oldest connection made room");
+        let _closed = current[0].write_all(&framed).await;
+        assert!(current[0].read_u16().await.is_err(), "the oldest connection made room");
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BinaryHeap;
 /// weight. Every backend has a turn before any has its second, and equal weights keep their order.
 ///
 /// This is earliest deadline first scheduling: turn `n` of a backend is due at `n / weight`.
-pub fn turns(weights: &[u16]) -> impl Iterator<Item = u16> {
+pub fn weighted_round_robin(weights: &[u16]) -> impl Iterator<Item = u16> {
     let mut due: BinaryHeap<_> = (0..u16::MAX).zip(weights).map(|(index, _)| Reverse((0, index, 0_u64))).collect();
     std::iter::from_fn(move || {
         let mut first = due.peek_mut()?;
@@ -18,7 +18,7 @@ pub fn turns(weights: &[u16]) -> impl Iterator<Item = u16> {
     })
 }
 
-/// The number of [`turns`] after which they repeat.
+/// The number of [`weighted_round_robin`] after which they repeat.
 pub(crate) fn cycle(weights: impl Iterator<Item = u16> + Clone) -> u64 {
     weights.clone().map(u64::from).sum::<u64>() / u64::from(weights.fold(0, gcd).max(1))
 }
@@ -40,7 +40,10 @@ mod tests {
     #[test]
     fn turns_are_interleaved() {
         assert_eq!(cycle([300, 100, 200].into_iter()), 6);
-        assert_eq!(turns(&[300, 100, 200]).take(12).collect::<Vec<_>>(), [[0, 1, 2, 0, 2, 0]; 2].concat());
+        assert_eq!(
+            weighted_round_robin(&[300, 100, 200]).take(12).collect::<Vec<_>>(),
+            [[0, 1, 2, 0, 2, 0]; 2].concat()
+        );
     }
 
     proptest! {
@@ -48,7 +51,7 @@ mod tests {
         fn a_cycle_has_exact_shares(weights in prop::collection::vec(1_u16..=1_000, 1..12)) {
             let (len, sum) = (cycle(weights.iter().copied()), weights.iter().copied().map(u64::from).sum::<u64>());
             let mut shares = vec![0; weights.len()];
-            turns(&weights).take(len as usize).for_each(|index| shares[usize::from(index)] += 1);
+            weighted_round_robin(&weights).take(len as usize).for_each(|index| shares[usize::from(index)] += 1);
             for (share, weight) in shares.into_iter().zip(weights) {
                 prop_assert_eq!(share * sum, u64::from(weight) * len);
             }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::link::{Sockets, serve};
+use crate::interface::{Sockets, serve};
 use crate::query_log::QueryLogs;
 use crate::resolver::Resolver;
 
@@ -20,7 +20,7 @@ const LOOPBACK: &str = "lo";
 
 /// A pod's interface and its search list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PodLink {
+pub struct PodInterface {
     /// The name of the interface on the node.
     pub name: String,
     /// The pod's namespace, whose pods share caches and limits.
@@ -33,7 +33,7 @@ pub struct PodLink {
 }
 
 /// The sockets and tasks of all interfaces.
-pub(crate) struct Links {
+pub(crate) struct Interfaces {
     addresses: Vec<IpAddr>,
     resolver: Arc<Resolver>,
     pub(crate) logs: Arc<QueryLogs>,
@@ -44,13 +44,13 @@ pub(crate) struct Links {
 }
 
 struct Served {
-    link: PodLink,
+    interface: PodInterface,
     resolver: Arc<Resolver>,
     sockets: Vec<Arc<Sockets>>,
     tasks: JoinSet<()>,
 }
 
-impl Links {
+impl Interfaces {
     pub(crate) fn new(addresses: Vec<IpAddr>, resolver: Arc<Resolver>, inherited: Vec<[OwnedFd; 2]>) -> Self {
         // An error means that the interface is gone.
         let inherited = inherited.into_iter().filter_map(|fds| Sockets::adopt(fds).ok()).collect();
@@ -59,23 +59,25 @@ impl Links {
     }
 
     /// Opens sockets on new interfaces, and closes those of removed ones.
-    pub(crate) fn sync(&mut self, links: &[PodLink]) {
-        let own = PodLink { name: LOOPBACK.to_owned(), ..PodLink::default() };
-        let wanted: BTreeMap<&str, &PodLink> =
-            links.iter().chain([&own]).map(|link| (link.name.as_str(), link)).collect();
+    pub(crate) fn sync(&mut self, interfaces: &[PodInterface]) {
+        let own = PodInterface { name: LOOPBACK.to_owned(), ..PodInterface::default() };
+        let wanted: BTreeMap<&str, &PodInterface> =
+            interfaces.iter().chain([&own]).map(|interface| (interface.name.as_str(), interface)).collect();
         // An interface's task only ends by a panic. Its sockets are then reopened.
         self.served.retain(|name, served| {
-            wanted.get(name.as_str()) == Some(&&served.link) && served.tasks.try_join_next().is_none()
+            wanted.get(name.as_str()) == Some(&&served.interface) && served.tasks.try_join_next().is_none()
         });
-        for (name, link) in wanted {
+        for (name, interface) in wanted {
             if self.served.contains_key(name) {
                 continue;
             }
-            match self.open(link) {
+            match self.open(interface) {
                 Ok(served) => {
                     self.served.insert(name.to_owned(), served);
                 }
-                Err(error) => tracing::warn!(link = name, %error, "failed to serve DNS on the interface; retrying"),
+                Err(error) => {
+                    tracing::warn!(interface = name, %error, "failed to serve DNS on the interface; retrying")
+                }
             }
         }
         self.inherited.clear();
@@ -93,15 +95,15 @@ impl Links {
         }
     }
 
-    fn open(&mut self, pod: &PodLink) -> io::Result<Served> {
-        let PodLink { name: link, namespace, pod: name, search } = pod;
+    fn open(&mut self, pod: &PodInterface) -> io::Result<Served> {
+        let PodInterface { name: interface, namespace, pod: name, search } = pod;
         let shared = self.served.values().map(|served| &served.resolver).find(|it| it.namespace == *namespace);
         let resolver = shared.cloned().unwrap_or_else(|| self.resolver.for_namespace(namespace));
-        let mut served = Served { link: pod.clone(), resolver, sockets: Vec::new(), tasks: JoinSet::new() };
+        let mut served = Served { interface: pod.clone(), resolver, sockets: Vec::new(), tasks: JoinSet::new() };
         let search: Vec<Name> = search.iter().filter_map(|domain| absolute(domain)).collect();
         for &address in &self.addresses {
-            let inherited = self.inherited.remove(&(link.to_owned(), address));
-            let sockets = Arc::new(inherited.map_or_else(|| Sockets::open(link, address), Ok)?);
+            let inherited = self.inherited.remove(&(interface.to_owned(), address));
+            let sockets = Arc::new(inherited.map_or_else(|| Sockets::open(interface, address), Ok)?);
             let (log, stop) = (self.logs.open(namespace, name), self.stop.child_token());
             served.tasks.spawn(serve(Arc::clone(&sockets), Arc::clone(&served.resolver), search.clone(), log, stop));
             served.sockets.push(sockets);

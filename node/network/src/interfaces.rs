@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use ipnet::IpNet;
-use skep_bpf::{Datapath, LinkSpec};
+use skep_bpf::{Datapath, InterfaceSpec};
 use skep_cni::{Uplink, Uplinks, accept_router_advertisements};
 use skep_netmodel::RouteMtu;
 use skep_observe::{Difference, Inspector, Verify};
@@ -20,7 +20,7 @@ const NAME_LEN_MAX: usize = 15;
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// The node's external interfaces.
-pub(crate) struct Links {
+pub(crate) struct Interfaces {
     datapath: Arc<Datapath>,
     uplinks: Uplinks,
     /// Addresses that the node has regardless of its interfaces.
@@ -39,14 +39,14 @@ pub(crate) fn validate(names: &[String]) -> Result<()> {
         let fits = !name.is_empty() && name.len() <= NAME_LEN_MAX && !matches!(name.as_str(), "." | ".." | "lo");
         ensure!(
             fits && !name.contains(|c: char| c == '/' || c == ':' || c.is_whitespace()),
-            "links: {name:?} is not a valid external interface name"
+            "interfaces: {name:?} is not a valid external interface name"
         );
     }
     Ok(())
 }
 
-impl Links {
-    /// Serves the interfaces that exist. [`Links::run`] handles all later changes.
+impl Interfaces {
+    /// Serves the interfaces that exist. [`Interfaces::run`] handles all later changes.
     ///
     /// # Errors
     /// Interfaces cannot be listed, or the datapath returns an error.
@@ -59,7 +59,7 @@ impl Links {
         let (has_pods, forwards_v6) = (!pod_cidrs.is_empty(), pod_cidrs.iter().any(|range| range.addr().is_ipv6()));
         let uplinks = Uplinks::watch(None, names.to_vec()).await.context("watch the node's interfaces")?;
         let own = [&[Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()], node_ips].concat();
-        let links = Links {
+        let interfaces = Interfaces {
             datapath: Arc::clone(datapath),
             uplinks,
             own,
@@ -67,12 +67,15 @@ impl Links {
             has_pods,
             addresses: watch::Sender::default(),
         };
-        let there = links.uplinks.subscribe().borrow().clone();
-        for missing in names.iter().filter(|name| there.iter().all(|link| link.name != **name)) {
-            tracing::warn!(link = missing, "interface does not exist yet; node ports will open on it when it appears");
+        let there = interfaces.uplinks.subscribe().borrow().clone();
+        for missing in names.iter().filter(|name| there.iter().all(|interface| interface.name != **name)) {
+            tracing::warn!(
+                interface = missing,
+                "interface does not exist yet; node ports will open on it when it appears"
+            );
         }
-        links.write(&there).await?;
-        Ok(links)
+        interfaces.write(&there).await?;
+        Ok(interfaces)
     }
 
     /// All addresses of the node, with loopback, now and after every change.
@@ -95,8 +98,8 @@ impl Links {
                 changed = custom_routing.changed() => if changed.is_err() { return },
                 changed = route_mtus.changed() => if changed.is_err() { return },
             }
-            let links = seen.borrow_and_update().clone();
-            let written = self.write(&links).await;
+            let interfaces = seen.borrow_and_update().clone();
+            let written = self.write(&interfaces).await;
             failed = written.is_err();
             if let Err(error) = written {
                 tracing::warn!(error = format!("{error:#}"), "failed to open node ports on some interfaces; retrying");
@@ -116,49 +119,64 @@ impl Links {
         Ok(tokio::task::spawn_blocking(write).await??)
     }
 
-    async fn write(&self, links: &[Uplink]) -> Result<()> {
-        let specs = self.specs(links);
-        let links = &links[..links.partition_point(|link| !link.is_secondary)];
+    async fn write(&self, interfaces: &[Uplink]) -> Result<()> {
+        let specs = self.specs(interfaces);
+        let interfaces = &interfaces[..interfaces.partition_point(|interface| !interface.is_secondary)];
         if self.forwards_v6 {
-            for link in links {
-                accept_router_advertisements(&link.name).with_context(|| format!("set up interface {}", link.name))?;
+            for interface in interfaces {
+                accept_router_advertisements(&interface.name)
+                    .with_context(|| format!("set up interface {}", interface.name))?;
             }
         }
         let mut addresses = self.own.clone();
-        for address in links.iter().flat_map(|link| &link.addresses) {
+        for address in interfaces.iter().flat_map(|interface| &interface.addresses) {
             if !addresses.contains(address) {
                 addresses.push(*address);
             }
         }
         let (datapath, known) = (Arc::clone(&self.datapath), addresses.clone());
-        let served = move || datapath.set_node_addresses(&known).and_then(|()| datapath.sync_links(&specs));
+        let served = move || datapath.set_node_addresses(&known).and_then(|()| datapath.sync_interfaces(&specs));
         let served = tokio::task::spawn_blocking(served).await?;
-        let changed = self.addresses.send_if_modified(|held| {
-            let changed = *held != addresses;
-            *held = addresses;
+        let changed = self.addresses.send_if_modified(|address| {
+            let changed = *address != addresses;
+            *address = addresses;
             changed
         });
         if changed {
-            let names: Vec<&str> = links.iter().map(|link| link.name.as_str()).collect();
-            tracing::info!(links = ?names, addresses = ?*self.addresses.borrow(), "node ports are open on these interfaces and addresses");
+            let names: Vec<&str> = interfaces.iter().map(|interface| interface.name.as_str()).collect();
+            tracing::info!(interfaces = ?names, addresses = ?*self.addresses.borrow(), "node ports are open on these interfaces and addresses");
         }
         served.context("open node ports on the node's interfaces")
     }
 
-    fn specs(&self, links: &[Uplink]) -> Vec<LinkSpec> {
-        let spec = |link: &Uplink| {
-            let Uplink { index: ifindex, gateway_v6, is_veth, is_secondary, has_containers, .. } = *link;
-            LinkSpec { ifindex, addresses: link.addresses.clone(), gateway_v6, is_veth, is_secondary, has_containers }
+    fn specs(&self, interfaces: &[Uplink]) -> Vec<InterfaceSpec> {
+        let spec = |interface: &Uplink| {
+            let Uplink { index: ifindex, gateway_v6, is_veth, is_secondary, has_containers, .. } = *interface;
+            InterfaceSpec {
+                ifindex,
+                addresses: interface.addresses.clone(),
+                gateway_v6,
+                is_veth,
+                is_secondary,
+                has_containers,
+            }
         };
         // The replies of remote backends arrive at the other CNI's tunnel.
-        let may_get_replies = |link: &Uplink| {
-            !(link.is_veth || link.has_containers || link.addresses.is_empty() || link.name == "kube-ipvs0")
+        let may_get_replies = |interface: &Uplink| {
+            !(interface.is_veth
+                || interface.has_containers
+                || interface.addresses.is_empty()
+                || interface.name == "kube-ipvs0")
         };
-        links.iter().filter(|link| self.has_pods || !link.is_secondary || may_get_replies(link)).map(spec).collect()
+        interfaces
+            .iter()
+            .filter(|interface| self.has_pods || !interface.is_secondary || may_get_replies(interface))
+            .map(spec)
+            .collect()
     }
 }
 
-impl Verify for Links {
+impl Verify for Interfaces {
     fn verify(&self, kernel: &Inspector) -> Result<Vec<Difference>, skep_bpf::Error> {
         let addresses = self.addresses.borrow().clone();
         kernel.verify_node_addresses(&addresses)
@@ -167,8 +185,8 @@ impl Verify for Links {
     fn repair(&self) -> Result<(), skep_bpf::Error> {
         let addresses = self.addresses.borrow().clone();
         self.datapath.set_node_addresses(&addresses)?;
-        let links = self.uplinks.subscribe().borrow().clone();
-        self.datapath.sync_links(&self.specs(&links))?;
+        let interfaces = self.uplinks.subscribe().borrow().clone();
+        self.datapath.sync_interfaces(&self.specs(&interfaces))?;
         let routes = self.uplinks.route_mtus().borrow().clone();
         self.datapath.sync_route_mtus(&routes)
     }
@@ -185,7 +203,7 @@ mod tests {
             assert!(check(good).is_ok(), "{good}");
         }
         for bad in ["", "lo", "..", "a/b", "eth0 eth1", "sixteen-letters-"] {
-            assert!(check(bad).is_err_and(|error| error.to_string().starts_with("links: ")), "{bad}");
+            assert!(check(bad).is_err_and(|error| error.to_string().starts_with("interfaces: ")), "{bad}");
         }
     }
 }

@@ -23,7 +23,7 @@ const GSO_MAX_DEFAULT: u32 = 64 << 10;
 
 /// A netlink socket in one network namespace, and the task that serves it.
 #[derive(Debug)]
-pub(crate) struct Links {
+pub(crate) struct Interfaces {
     pub(crate) handle: Handle,
     connection: JoinHandle<()>,
 }
@@ -57,7 +57,7 @@ impl GsoMax {
 
 /// An interface as the kernel reports it.
 #[derive(Debug, Clone)]
-pub(crate) struct Link {
+pub(crate) struct Interface {
     pub(crate) index: u32,
     pub(crate) name: String,
     pub(crate) mtu: u32,
@@ -75,11 +75,11 @@ pub(crate) struct Link {
     pub(crate) may_have_routes: bool,
 }
 
-impl Links {
+impl Interfaces {
     /// Opens a socket in `netns`. The socket stays in that namespace, whichever thread uses it.
     pub(crate) async fn connect(netns: &Netns) -> io::Result<Self> {
         let (connection, handle, _messages) = netns.run(rtnetlink::new_connection).await?;
-        Ok(Links { handle, connection: tokio::spawn(connection) })
+        Ok(Interfaces { handle, connection: tokio::spawn(connection) })
     }
 
     /// Creates both ends of a veth or netkit pair in one request, the pod's end directly in its
@@ -112,17 +112,24 @@ impl Links {
     }
 
     /// The interface with this name, if there is one.
-    pub(crate) async fn get(&self, name: &str) -> io::Result<Option<Link>> {
+    pub(crate) async fn get(&self, name: &str) -> io::Result<Option<Interface>> {
         let mut found = std::pin::pin!(self.handle.link().get().match_name(name).execute());
         match found.try_next().await.map_err(into_io) {
-            Ok(message) => Ok(message.as_ref().map(decode_link)),
+            Ok(message) => Ok(message.as_ref().map(decode_interface)),
             Err(error) if error.raw_os_error() == Some(nix::libc::ENODEV) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    pub(crate) async fn list(&self) -> io::Result<Vec<Link>> {
-        self.handle.link().get().execute().map_ok(|message| decode_link(&message)).try_collect().await.map_err(into_io)
+    pub(crate) async fn list(&self) -> io::Result<Vec<Interface>> {
+        self.handle
+            .link()
+            .get()
+            .execute()
+            .map_ok(|message| decode_interface(&message))
+            .try_collect()
+            .await
+            .map_err(into_io)
     }
 
     /// Removes the interface. A missing interface is not an error.
@@ -138,7 +145,8 @@ impl Links {
         self.add_with_scope(index, address, AddressScope::Universe).await
     }
 
-    /// As [`Links::add_address`]. Packets to other hosts never have this address as their source.
+    /// As [`Interfaces::add_address`]. Packets to other hosts never have this address as their
+    /// source.
     pub(crate) async fn add_host_address(&self, index: u32, address: IpAddr) -> io::Result<()> {
         self.add_with_scope(index, address, AddressScope::Host).await
     }
@@ -157,8 +165,8 @@ impl Links {
 
     /// Removes an address. A missing one is not an error.
     pub(crate) async fn remove_address(&self, index: u32, address: IpAddr) -> io::Result<()> {
-        let held = self.address_messages(index).await?;
-        match held.into_iter().find(|message| own_address(message) == Some(address)) {
+        let current = self.address_messages(index).await?;
+        match current.into_iter().find(|message| own_address(message) == Some(address)) {
             Some(message) => self.handle.address().del(message).execute().await.map_err(into_io),
             None => Ok(()),
         }
@@ -244,8 +252,8 @@ impl Links {
     /// Creates a VXLAN device in external mode: each packet's metadata selects its tunnel. Learning
     /// and ARP are off.
     pub(crate) async fn add_overlay(&self, name: &str, port: u16, mtu: u32) -> io::Result<()> {
-        let link = LinkVxlan::new(name, 0).collect_metadata(true).learning(false).port(port).mtu(mtu).arp(false);
-        self.handle.link().add(link.build()).execute().await.map_err(into_io)
+        let interface = LinkVxlan::new(name, 0).collect_metadata(true).learning(false).port(port).mtu(mtu).arp(false);
+        self.handle.link().add(interface.build()).execute().await.map_err(into_io)
     }
 
     /// Creates an IFB device that is up, in place of any with this name. Returns its index.
@@ -338,7 +346,7 @@ impl Links {
     }
 
     /// The default route's interface.
-    pub(crate) async fn uplink(&self) -> io::Result<Option<Link>> {
+    pub(crate) async fn uplink(&self) -> io::Result<Option<Interface>> {
         let query = RouteMessageBuilder::<Ipv4Addr>::new().build();
         let routes: Vec<_> = self.handle.route().get(query).execute().try_collect().await.map_err(into_io)?;
         let default = routes.iter().find(|route| route.header.destination_prefix_length == 0);
@@ -349,11 +357,11 @@ impl Links {
                 .find_map(|one| if let RouteAttribute::Oif(index) = one { Some(*index) } else { None })
         });
         let Some(index) = index else { return Ok(None) };
-        Ok(self.list().await?.into_iter().find(|link| link.index == index))
+        Ok(self.list().await?.into_iter().find(|interface| interface.index == index))
     }
 }
 
-impl Drop for Links {
+impl Drop for Interfaces {
     fn drop(&mut self) {
         self.connection.abort();
     }
@@ -379,7 +387,7 @@ fn own_address(message: &AddressMessage) -> Option<IpAddr> {
     local.or_else(only)
 }
 
-fn decode_link(message: &LinkMessage) -> Link {
+fn decode_interface(message: &LinkMessage) -> Interface {
     let kind = message.attributes.iter().find_map(|one| match one {
         LinkAttribute::LinkInfo(infos) => {
             infos.iter().find_map(|info| if let LinkInfo::Kind(kind) = info { Some(kind.to_string()) } else { None })
@@ -394,7 +402,7 @@ fn decode_link(message: &LinkMessage) -> Link {
         _ => matches!(message.header.link_layer_type, LinkLayerType::Ether | LinkLayerType::None),
     };
     let index = message.header.index;
-    let mut link = Link {
+    let mut interface = Interface {
         index,
         name: String::new(),
         mtu: 0,
@@ -408,17 +416,19 @@ fn decode_link(message: &LinkMessage) -> Link {
     };
     for attribute in &message.attributes {
         match attribute {
-            LinkAttribute::IfName(name) => link.name.clone_from(name),
-            LinkAttribute::LinkInfo(infos) => link.port = infos.iter().find_map(vxlan_port),
-            LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
-            LinkAttribute::GsoMaxSize(size) => link.gso.v6 = *size,
-            LinkAttribute::GsoIpv4MaxSize(size) => link.gso.v4 = *size,
-            LinkAttribute::Controller(index) => (link.controller, link.may_have_routes) = (Some(*index), false),
-            LinkAttribute::Address(bytes) => link.mac = bytes.as_slice().try_into().ok().map(Mac),
+            LinkAttribute::IfName(name) => interface.name.clone_from(name),
+            LinkAttribute::LinkInfo(infos) => interface.port = infos.iter().find_map(vxlan_port),
+            LinkAttribute::Mtu(mtu) => interface.mtu = *mtu,
+            LinkAttribute::GsoMaxSize(size) => interface.gso.v6 = *size,
+            LinkAttribute::GsoIpv4MaxSize(size) => interface.gso.v4 = *size,
+            LinkAttribute::Controller(index) => {
+                (interface.controller, interface.may_have_routes) = (Some(*index), false)
+            }
+            LinkAttribute::Address(bytes) => interface.mac = bytes.as_slice().try_into().ok().map(Mac),
             _ => {}
         }
     }
-    link
+    interface
 }
 
 fn vxlan_port(info: &LinkInfo) -> Option<u16> {
