@@ -34,10 +34,10 @@ def udp(host, port):
 
 def ask(protocol, target, stop, opened):
     host, port = target.split(":")
-    held = protocol(host, int(port))
+    connection = protocol(host, int(port))
     while not stop.wait(1 if opened else 0.2):
         try:
-            results.append(bool(next(held if opened else protocol(host, int(port)))))
+            results.append(bool(next(connection if opened else protocol(host, int(port)))))
         except (OSError, http.client.HTTPException) as error:
             results.append(False)
             print(time.strftime("%T"), protocol.__name__, target, opened or "new", repr(error), flush=True)

@@ -20,8 +20,7 @@ const MAPS: [&str; 14] = [
     "ENDPOINTS",
     "IPCACHE",
     "NODE_ADDRS",
-    // `INTERFACES`, by the name that older nodes know too.
-    "LINKS",
+    "INTERFACES",
     "ROUTE_MTU",
     "ANNOUNCED",
     "EGRESS",

@@ -67,7 +67,7 @@ pub struct Context {
     /// A tuple that a new connection may collide with, and the connection that has it.
     pub key: Tuple,
     pub clash: Connection,
-    /// `conn` or `rival`, while a stage has another connection there.
+    /// `conn` or `clash`, while a stage has another connection there.
     pub saved: Connection,
     pub search: Search,
     pub interface: Interface,
