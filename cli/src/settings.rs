@@ -789,7 +789,7 @@ mod tests {
         assert_eq!(duration("90s"), Ok(Duration::from_secs(90)));
         assert_eq!(duration("24h1m"), Ok(Duration::from_secs(86_460)));
         for bad in ["", "5", "m", "5d", "-1s", "99999999999999999999s", "9999999999999999999h"] {
-            assert!(duration(bad).is_err(), "{bad}");
+            assert!(duration(bad).unwrap_err().starts_with("invalid duration"), "{bad}");
         }
     }
 }

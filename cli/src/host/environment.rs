@@ -89,6 +89,7 @@ mod tests {
             |value: &str| ProxyVariables(vec![("no_proxy", value.to_owned())]).merge_into("# a\nNO_PROXY=old\nKEY=b");
         assert_eq!(merge("c, d").unwrap(), "# a\nKEY=b\nno_proxy='c, d'\n");
         assert_eq!(assignment("no_proxy='c, d'"), Some(("no_proxy", "c, d")));
-        assert!(merge("c\nd").is_err());
+        let error = merge("c\nd").unwrap_err().to_string();
+        assert!(error.contains("no_proxy must be one line"), "{error}");
     }
 }

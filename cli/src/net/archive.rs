@@ -211,7 +211,11 @@ mod tests {
 
     #[test]
     fn hostile_and_incomplete_archives_are_errors() {
-        assert!(archive(&[("etc/passwd", "", None), ("skep-net-\x1b/ct.json", "[]", None)]).is_err());
+        let error = archive(&[("etc/passwd", "", None), ("skep-net-\x1b/ct.json", "[]", None)])
+            .map(drop)
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("no directory skep-net-NODE"), "{error}");
         for (file, expected) in [
             (("skep-net-a/ct.json", "", Some(1 << 32)), "exceeds 256 MiB"),
             (("skep-net-a/ct.json", "", Some(9_999)), "truncated"),

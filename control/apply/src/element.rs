@@ -211,8 +211,11 @@ mod tests {
             assert_eq!(Element::parse(text).unwrap().unwrap().encode(), text);
         }
         assert_eq!(Element::parse("x:new").unwrap(), None);
-        for text in ["", "f", "name", "v:", "k:[]", "i:one", "long:x"] {
-            assert!(Element::parse(text).is_err(), "{text}");
+        for text in ["", "f", "name", "long:x"] {
+            assert_eq!(Element::parse(text), Err(ElementError::NoColon(text.to_owned())));
+        }
+        for text in ["v:", "k:[]", "i:one"] {
+            assert!(matches!(Element::parse(text), Err(ElementError::Malformed { .. })), "{text}");
         }
     }
 

@@ -98,9 +98,12 @@ mod tests {
         let fields = json!({"x:later": {"f:a": {}}, "f:b": {"f:c": {}, ".": {}}});
         assert_eq!(Set::from_fields(&fields).unwrap().to_fields(), json!({"f:b": {".": {}, "f:c": {}}}));
         assert_eq!(Set::from_fields(&json!({})).unwrap(), Set::new());
-        assert!(Set::from_fields(&json!([])).is_err());
-        assert!(Set::from_fields(&json!({"f:a": 1})).is_err());
-        assert!(Set::from_fields(&json!({"nonsense": {}})).is_err());
+        assert_eq!(Set::from_fields(&json!([])).unwrap_err(), FieldsError::NotAnObject("[]".to_owned()));
+        assert_eq!(Set::from_fields(&json!({"f:a": 1})).unwrap_err(), FieldsError::NotAnObject("1".to_owned()));
+        assert!(matches!(
+            Set::from_fields(&json!({"nonsense": {}})),
+            Err(FieldsError::Element(ElementError::NoColon(_)))
+        ));
         let twice = json!({"v:1": {"f:a": {}}, "v:1.0": {"f:b": {}}});
         assert_eq!(Set::from_fields(&twice).unwrap().paths().len(), 2);
     }

@@ -242,7 +242,7 @@ fn kubectl_migrates_from_client_side_apply() {
     let mut world = World::new();
     world.update("kubectl-client-side-apply", live);
     let config = labels(&json!({"x": "2", "y": "1"}));
-    assert!(world.clone().apply("somebody", &config, false).is_err());
+    assert!(matches!(world.clone().apply("somebody", &config, false), Err(Refusal::Conflicts(_))));
     world.apply("kubectl", &config, false).unwrap();
     assert_eq!(world.object["metadata"]["labels"], json!({"x": "2", "y": "1"}));
     let annotation = world.object["metadata"]["annotations"][crate::LAST_APPLIED].as_str().unwrap().to_owned();
@@ -252,7 +252,7 @@ fn kubectl_migrates_from_client_side_apply() {
     let mut edited = world.object.clone();
     edited["metadata"]["labels"]["y"] = json!("edited");
     world.update("kubectl-edit", edited);
-    assert!(world.apply("kubectl", &labels(&json!({"x": "2", "y": "3"})), false).is_err());
+    assert!(matches!(world.apply("kubectl", &labels(&json!({"x": "2", "y": "3"})), false), Err(Refusal::Conflicts(_))));
 }
 
 #[test]

@@ -148,7 +148,7 @@ mod tests {
             assert_eq!(matches(&format!("!({holds})")), Ok(false), "{holds}");
         }
         assert_eq!(matches("device.attributes['other.io'].model == 'a'"), Err("no such key: model".to_owned()));
-        assert!(matches("device.attributes['gpu.io'].cores").is_err());
+        assert_eq!(matches("device.attributes['gpu.io'].cores").unwrap_err(), "the result is not a bool");
     }
 
     #[test]

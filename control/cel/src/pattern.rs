@@ -203,14 +203,17 @@ mod tests {
             assert!(fits.iter().all(is_match), "{pattern}");
             assert!(!others.iter().any(is_match), "{pattern}");
         }
-        assert!(compile("[a").is_err() && compile("(").is_err());
+        assert!(matches!(compile("[a"), Err(Error::Syntax(_))));
+        assert!(matches!(compile("("), Err(Error::Syntax(_))));
     }
 
     #[test]
     fn the_length_is_limited() {
         assert!(check(&"a".repeat(PATTERN_BYTES_MAX)).is_ok());
-        assert!(check(&"a".repeat(PATTERN_BYTES_MAX + 1)).is_err());
-        assert!(check("a{3}b+").is_ok() && check("[a").is_err());
+        let error = check(&"a".repeat(PATTERN_BYTES_MAX + 1)).unwrap_err().to_string();
+        assert!(error.contains("the pattern is longer than"), "{error}");
+        assert!(check("a{3}b+").is_ok());
+        assert!(matches!(check("[a"), Err(Error::Syntax(_))));
     }
 
     #[test]

@@ -136,7 +136,10 @@ fn evaluation_stops_when_the_budget_is_used_up() {
     let doubling =
         format!("size({}) > 0", (0..60).fold("'aaaaaaaaaa'".to_owned(), |x, _| format!("[{x}].map(y, y + y)[0]")));
     // The expression is too deep for the parser, or its value exceeds the budget.
-    assert!(Program::read(&doubling).is_err() || run(&doubling) == Outcome::Spent);
+    match Program::read(&doubling) {
+        Ok(_) => assert_eq!(run(&doubling), Outcome::Spent),
+        Err(error) => assert!(error.to_lowercase().contains("recursion"), "{error}"),
+    }
     let squared = "self.map(a, self).size() == 2000";
     assert_eq!(run_with(squared, &schema, &value), Outcome::Value(ResultValue::Bool(true)));
 }
@@ -158,7 +161,8 @@ fn checks_find_unknown_names_and_estimate_cost() {
     assert!(check("type(ip('::1')) == net.IP", false).is_ok());
     assert!(check("type(url('/')) == kubernetes.URL", false).unwrap_err().contains("reference to 'kubernetes'"));
     assert!(check("self.metadata.name == 'a'", true).is_ok());
-    assert!(check("self.metadata.name == 'a'", false).is_err());
+    let error = check("self.metadata.name == 'a'", false).unwrap_err();
+    assert!(error.contains("undefined field 'metadata'"), "{error}");
     assert!(check("self.m.all(a, a > 0)", false).unwrap() < 1_000);
     assert!(check("self.x.all(a, a.y.all(b, b == ''))", false).unwrap() > 1_000_000_000);
 }

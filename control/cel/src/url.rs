@@ -289,7 +289,10 @@ mod tests {
         }
         // `isURL` accepts the first one, because Go treats the fragment as part of the query there.
         assert_eq!(check("/a?b#%zz"), Ok(()));
-        assert!(Url::new("/a?b#%zz").is_err() && Url::new("//a b/").is_err());
+        let error = Url::new("/a?b#%zz").map(drop).unwrap_err();
+        assert!(error.contains("invalid URL escape"), "{error}");
+        let error = Url::new("//a b/").map(drop).unwrap_err();
+        assert!(error.contains("in host name"), "{error}");
     }
 
     #[test]

@@ -259,7 +259,7 @@ mod tests {
         assert_eq!(frame[4..], built().text(1, "ADDED").with(2, object).0);
         assert_eq!(frame[..4], u32::try_from(frame.len() - 4).unwrap().to_be_bytes());
         assert!(encode("example.com/v1", "Status", b"{}").is_none(), "a custom resource");
-        assert!(encode("v1", "Namespace", br#"{"metadata":{"name":1}}"#).unwrap().is_err());
+        assert!(encode("v1", "Namespace", br#"{"metadata":{"name":1}}"#).unwrap().unwrap_err().is_data());
     }
 
     /// All types and shapes. The registry's tests have an object of every kind.

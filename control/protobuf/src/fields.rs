@@ -104,11 +104,13 @@ mod tests {
 
     #[test]
     fn truncated_fields_are_errors() {
-        for message in
-            [&b"\x08"[..], b"\x12\x05hi", b"\x12\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01", b"\x19\0", b"\x2b", b"\x07"]
-        {
-            assert!(read(message).is_err(), "{message:?}");
+        for message in [b"\x08", b"\x2b", b"\x07"] {
+            assert!(matches!(read(message), Err(Malformed::Wire(_))), "{message:?}");
         }
-        assert!(read(&b"\x2b".repeat(100_000)).is_err(), "groups nest to a bound");
+        for message in [&b"\x12\x05hi"[..], b"\x12\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01", b"\x19\0"] {
+            assert!(matches!(read(message), Err(Malformed::Truncated)), "{message:?}");
+        }
+        let error = read(&b"\x2b".repeat(100_000)).unwrap_err().to_string();
+        assert!(error.contains("recursion limit"), "{error}");
     }
 }

@@ -247,10 +247,15 @@ mod tests {
 
     #[test]
     fn errors_name_the_line() {
-        for text in
-            ["\ta\t1\tone\tint", "v1.A\n\ta\t1\tone\tv1.B", "v1.A\nv1.A", "v1.A\n\ta\tx\tone\tint", "v1.A\tbody"]
-        {
-            assert!(Table::parse(text).is_err(), "{text}");
+        for (text, expected) in [
+            ("\ta\t1\tone\tint", "field outside a message"),
+            ("v1.A\n\ta\t1\tone\tv1.B", "not a field"),
+            ("v1.A\nv1.A", "duplicate message"),
+            ("v1.A\n\ta\tx\tone\tint", "not a field"),
+            ("v1.A\tbody", "not a message"),
+        ] {
+            let error = Table::parse(text).map(drop).unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -337,8 +337,8 @@ mod tests {
             why(&index, bot, pods("delete", Some("a"))).unwrap(),
             "RBAC: allowed by RoleBinding \"some/a\" of Role \"killer\" to ServiceAccount \"bot/a\""
         );
-        assert!(why(&index, bot, pods("delete", Some("b"))).is_err());
-        assert!(why(&index, bot, pods("delete", None)).is_err());
+        assert_eq!(why(&index, bot, pods("delete", Some("b"))), Err(Vec::new()));
+        assert_eq!(why(&index, bot, pods("delete", None)), Err(Vec::new()));
         index.set_role(RoleKey { namespace: Some("a".to_owned()), name: "killer".to_owned() }, None);
         let missing = index.decide(bot, &pods("delete", Some("a"))).unwrap_err();
         assert_eq!(missing[0].to_string(), "role.rbac.authorization.k8s.io \"killer\" not found");

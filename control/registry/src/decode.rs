@@ -126,7 +126,8 @@ mod tests {
         {
             assert_eq!(decode_json::<Value>(text.as_bytes()).unwrap_err().message, why);
         }
-        assert!(decode_json::<Value>(&b"[".repeat(100_000)).is_err());
+        let error = decode_json::<Value>(&b"[".repeat(100_000)).unwrap_err().message;
+        assert!(error.contains("recursion limit exceeded"), "{error}");
     }
 
     #[test]
@@ -158,7 +159,8 @@ mod tests {
         let value = json!({"status": {"conditions": [{"type": "a"}, null]}});
         let conditions = decode::<PodDisruptionBudget>(value).unwrap().0.status.unwrap().conditions.unwrap();
         assert!(conditions.iter().all(|condition| condition.last_transition_time.0 == ZERO_TIME));
-        assert!(decode::<Pod>(Value::Null).is_err());
+        let error = decode::<Pod>(Value::Null).unwrap_err().message;
+        assert!(error.contains("invalid type"), "{error}");
         // A value of any type stays null.
         let schema = json!({"enum": [null, "a"]});
         assert_eq!(serde_json::to_value(decode::<JSONSchemaProps>(schema.clone()).unwrap().0).unwrap(), schema);
@@ -193,7 +195,8 @@ mod tests {
     fn the_last_time_of_go_is_accepted() {
         let time = |text: &str| decode::<Pod>(json!({"status": {"startTime": text}}));
         assert_eq!(time("9999-12-31T23:59:59Z").unwrap().0.status.unwrap().start_time.unwrap().0, Timestamp::MAX);
-        assert!(time("9999-12-32T00:00:00Z").is_err());
+        let error = time("9999-12-32T00:00:00Z").unwrap_err().message;
+        assert!(error.contains("'day' is not in the required range"), "{error}");
     }
 
     /// Matches the responses of kube-apiserver 1.36.

@@ -223,7 +223,8 @@ mod tests {
         let mut value = json!({"list": ["a", "b"]});
         apply_json_patch(&mut value, &patch.unwrap().0).unwrap();
         assert_eq!(value, json!({"list": ["a", "d", "c"], "-1": "a", "none": null}));
-        assert!(patched(json!({"op": "remove", "path": "/list/-2"})).is_err());
+        let error = patched(json!({"op": "remove", "path": "/list/-2"})).unwrap_err();
+        assert!(error.contains("path is invalid"), "{error}");
     }
 
     #[test]
@@ -240,7 +241,9 @@ mod tests {
             json!({"op": "remove", "path": "/a/c"}),
             json!({"op": "test", "path": "/a/b", "value": null}),
         ] {
-            assert!(patched(refused.clone()).is_err(), "{refused}");
+            let expected = if refused["op"] == "test" { "value did not match" } else { "path is invalid" };
+            let error = patched(refused).unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

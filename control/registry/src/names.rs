@@ -409,9 +409,18 @@ mod tests {
     #[test]
     fn ambiguous_addresses_are_refused() {
         assert!(subnet("10.0.0.0/8").is_ok() && subnet("0.0.0.0/0").is_ok() && subnet("0::/0").is_ok());
-        for text in ["010.0.0.0/8", "10.0.0.0/08", "192.168.0.5/24", "::ffff:10.0.0.0/104"] {
-            assert!(subnet(text).is_err(), "{text}");
+        for (text, expected) in [
+            ("010.0.0.0/8", "leading 0s"),
+            ("10.0.0.0/08", "leading 0s"),
+            ("192.168.0.5/24", "beyond the prefix length"),
+            ("::ffff:10.0.0.0/104", "IPv4-mapped"),
+        ] {
+            let error = subnet(text).unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
-        assert!(ip("::1").is_ok() && ip("::ffff:10.0.0.1").is_err() && ip("010.0.0.1").is_err());
+        assert!(ip("::1").is_ok());
+        assert_eq!(ip("::ffff:10.0.0.1").unwrap_err(), "must not be an IPv4-mapped IPv6 address");
+        let error = ip("010.0.0.1").unwrap_err();
+        assert!(error.contains("must be a valid IP address"), "{error}");
     }
 }

@@ -485,7 +485,8 @@ mod tests {
         stop().await;
 
         restore_store(&backup, new.path(), false).unwrap();
-        assert!(restore_store(&backup, new.path(), false).is_err(), "there is a store now");
+        let error = format!("{:#}", restore_store(&backup, new.path(), false).unwrap_err());
+        assert!(error.contains("already contains a store"), "{error}");
         let (client, stop) = serve(new.path(), None).await;
         let found = client.range(Range { end: Some("\0".into()), ..Range::default() }).await.unwrap();
         assert_eq!(

@@ -76,6 +76,6 @@ mod tests {
                 ..Without::default()
             }
         );
-        assert!("scheduler,api".parse::<Without>().is_err());
+        assert_eq!("scheduler,api".parse::<Without>().unwrap_err().0, "api");
     }
 }

@@ -109,6 +109,7 @@ mod tests {
     fn the_size_is_limited() {
         let text = |len: usize| format!("\"{}\"", "a".repeat(len));
         assert!(parse(text(EXPANDED_BYTES_MAX - 2).as_bytes()).is_ok());
-        assert!(parse(text(EXPANDED_BYTES_MAX - 1).as_bytes()).is_err());
+        let error = parse(text(EXPANDED_BYTES_MAX - 1).as_bytes()).unwrap_err().to_string();
+        assert!(error.contains("may not expand to more than"), "{error}");
     }
 }

@@ -228,7 +228,8 @@ mod tests {
         assert_eq!(read("HTTP/1.0 200 OK\r\n\r\nhello").await.unwrap(), "hello");
         let error = read("HTTP/1.1 407 No\r\n\r\n").await.unwrap_err().to_string();
         assert!(error.contains("407 Proxy Authentication Required") && !error.contains("a:b"), "{error}");
-        assert!(read("").await.is_err());
+        let error = read("").await.unwrap_err().to_string();
+        assert!(error.contains("connection closed before message completed"), "{error}");
     }
 
     #[tokio::test]

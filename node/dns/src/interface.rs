@@ -359,6 +359,10 @@ mod tests {
             current.push(stream);
         }
         let _closed = current[0].write_all(&framed).await;
-        assert!(current[0].read_u16().await.is_err(), "the oldest connection made room");
+        let kind = current[0].read_u16().await.unwrap_err().kind();
+        assert!(
+            matches!(kind, io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe),
+            "the oldest connection made room"
+        );
     }
 }

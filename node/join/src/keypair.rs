@@ -83,6 +83,7 @@ mod tests {
         let loaded = KeyPair::load(&path).unwrap().unwrap();
         assert_eq!(loaded.certified().unwrap().cert, pair.certified().unwrap().cert);
         fs::write(&path, pair.chain_pem).unwrap();
-        assert!(KeyPair::load(&path).is_err());
+        let error = KeyPair::load(&path).map(drop).unwrap_err().to_string();
+        assert!(error.contains("the file has no private key"), "{error}");
     }
 }

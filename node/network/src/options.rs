@@ -163,8 +163,15 @@ mod tests {
         let StubDomain(stub) = "corp.example=192.0.2.1:8600,2001:db8::1".parse().unwrap();
         assert_eq!(stub.domain.to_string(), "corp.example.");
         assert_eq!(stub.servers, ["192.0.2.1:8600", "[2001:db8::1]:53"].map(|text| text.parse().unwrap()));
-        for bad in ["corp.example", "corp.example=", "=192.0.2.1", "a..b=192.0.2.1", "corp.example=ns1"] {
-            assert!(bad.parse::<StubDomain>().is_err(), "{bad}");
+        for (bad, expected) in [
+            ("corp.example", "expected DOMAIN=ADDRESS"),
+            ("corp.example=", "DNS servers of"),
+            ("=192.0.2.1", "is not a domain"),
+            ("a..b=192.0.2.1", "is not a domain"),
+            ("corp.example=ns1", "DNS servers of"),
+        ] {
+            let error = bad.parse::<StubDomain>().map(drop).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -209,10 +209,8 @@ mod tests {
             FlowExport::parse_filter(bad).unwrap_err();
         }
         assert!(["otel:4317", "http://[::1]:4317"].iter().all(|text| FlowExport::parse_collector(text).is_ok()));
-        assert!(
-            ["otel", "https://otel:4317", "otel:4318/v1/logs"]
-                .iter()
-                .all(|text| FlowExport::parse_collector(text).is_err())
-        );
+        for bad in ["otel", "https://otel:4317", "otel:4318/v1/logs"] {
+            assert!(FlowExport::parse_collector(bad).unwrap_err().starts_with("expected HOST:PORT"), "{bad}");
+        }
     }
 }

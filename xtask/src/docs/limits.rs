@@ -118,6 +118,7 @@ mod tests {
         assert_eq!(value("A_MAX", "(1 << 4) - 2 - 1 + 2 * 3").unwrap(), "19");
         assert_eq!(value("A_BYTES_MAX", "3 << 19").unwrap(), "1,536 KiB");
         assert_eq!(value("A_TIMEOUT", "Duration::from_secs(5 * 60)").unwrap(), "5 min");
-        assert!(value("A_MAX", "B_MAX").is_err());
+        let error = value("A_MAX", "B_MAX").unwrap_err().to_string();
+        assert!(error.contains("is not an integer literal"), "{error}");
     }
 }

@@ -196,7 +196,9 @@ mod tests {
 
     #[test]
     fn output_is_bounded_and_harmless() {
-        assert!(probe("yes").is_err());
+        // `yes` fails when its output is closed, long before the timeout.
+        let error = probe("yes").unwrap_err().to_string();
+        assert!(error.contains("(exit status: ") || error.contains("(SIGPIPE)"), "{error}");
         let error = probe(r"printf '\033[1mdenied\n\n'; false").unwrap_err();
         assert_eq!(error.to_string(), "[1mdenied (exit status: 1)");
     }
@@ -204,6 +206,7 @@ mod tests {
     #[test]
     fn a_binary_is_an_elf_file() {
         assert_eq!(Binary::read(Path::new("/bin/sh")).unwrap().architecture, std::env::consts::ARCH);
-        assert!(Binary::read(Path::new("/dev/null")).is_err());
+        let error = Binary::read(Path::new("/dev/null")).map(drop).unwrap_err().to_string();
+        assert!(error.contains("is not a binary for amd64 or arm64"), "{error}");
     }
 }

@@ -258,8 +258,14 @@ mod tests {
             let Written { host, port, protocol, url } = Written::parse(text).unwrap();
             assert_eq!([host, port.unwrap_or_default(), protocol, url.unwrap_or_default()].join(" "), expected);
         }
-        for text in ["web:80/SCTP", "shop.example/cart", ":80", "http://"] {
-            assert!(Written::parse(text).is_err(), "{text}");
+        for (text, expected) in [
+            ("web:80/SCTP", "one of the protocols"),
+            ("shop.example/cart", "a URL needs a scheme"),
+            (":80", "has no host"),
+            ("http://", "parse the destination"),
+        ] {
+            let error = Written::parse(text).map(drop).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -188,7 +188,9 @@ mod tests {
         );
         let user = impersonation.into_user_info(LEGACY);
         assert_eq!(user.groups, ["x", "y", "system:authenticated"]);
-        assert!(Impersonation::of(&headers(&[(GROUP, "x")])).is_err());
+        assert!(
+            matches!(Impersonation::of(&headers(&[(GROUP, "x")])), Err(WithoutUser(what)) if what == "group \"x\"")
+        );
     }
 
     #[test]

@@ -102,6 +102,8 @@ impl SigningKey {
 
 #[cfg(test)]
 mod tests {
+    use jsonwebtoken::errors::ErrorKind;
+
     use super::*;
 
     #[test]
@@ -109,13 +111,16 @@ mod tests {
         let (key, other) = (SigningKey::generate().unwrap(), SigningKey::generate().unwrap());
         let token = key.sign(&json!({"sub": "a"})).unwrap();
         assert_eq!(key.verify::<Value>(&token).unwrap(), json!({"sub": "a"}));
-        assert!(other.verify::<Value>(&token).is_err());
+        assert!(matches!(other.verify::<Value>(&token).unwrap_err().kind(), ErrorKind::InvalidSignature));
         let (head, _) = token.rsplit_once('.').unwrap();
-        for bad in ["", "a.b.c", head, &format!("{head}.AAAA")] {
-            assert!(key.verify::<Value>(bad).is_err(), "{bad}");
+        let kind = |token: &str| key.verify::<Value>(token).unwrap_err().into_kind();
+        assert!(matches!(kind("a.b.c"), ErrorKind::Base64(_)));
+        assert!(matches!(kind(&format!("{head}.AAAA")), ErrorKind::InvalidSignature));
+        for bad in ["", head] {
+            assert!(matches!(key.verify::<Value>(bad).unwrap_err().kind(), ErrorKind::InvalidToken), "{bad}");
         }
         let none = URL_SAFE_NO_PAD.encode(json!({"alg": "none"}).to_string());
-        assert!(key.verify::<Value>(&format!("{none}.e30.")).is_err());
+        assert!(matches!(key.verify::<Value>(&format!("{none}.e30.")).unwrap_err().kind(), ErrorKind::Json(_)));
         assert_eq!(key.public()["x"].as_str().unwrap().len(), 43);
     }
 }

@@ -318,30 +318,35 @@ mod tests {
 
     #[test]
     fn a_node_reads_what_its_pods_refer_to() {
+        let unrelated = |node: &str| Err(format!("no relationship found between node '{node}' and this object"));
         let nodes = nodes();
         for (resource, name) in [("secrets", "env"), ("configmaps", "map"), ("persistentvolumeclaims", "disk")] {
             assert_eq!(nodes.decide("a", &to("get", resource, Some("n"), Some(name)), None), Ok(()), "{resource}");
             let other = nodes.decide("b", &to("get", resource, Some("n"), Some(name)), None);
             assert_eq!(other.unwrap_err(), "no relationship found between node 'b' and this object");
-            assert!(nodes.decide("a", &to("get", resource, Some("n"), Some("x")), None).is_err());
-            assert!(nodes.decide("a", &to("delete", resource, Some("n"), Some(name)), None).is_err());
+            assert_eq!(nodes.decide("a", &to("get", resource, Some("n"), Some("x")), None), unrelated("a"));
+            let error = nodes.decide("a", &to("delete", resource, Some("n"), Some(name)), None).unwrap_err();
+            assert!(error.contains("resources of this type"), "{error}");
         }
         assert_eq!(nodes.decide("a", &to("get", "persistentvolumes", None, Some("volume")), None), Ok(()));
         assert_eq!(nodes.decide("a", &to("get", "secrets", Some("driver"), Some("login")), None), Ok(()));
-        assert!(nodes.decide("b", &to("get", "secrets", Some("driver"), Some("login")), None).is_err());
+        assert_eq!(nodes.decide("b", &to("get", "secrets", Some("driver"), Some("login")), None), unrelated("b"));
         nodes.write(|graph| graph.set_volume("volume", Some(&volume("other"))));
-        assert!(nodes.decide("a", &to("get", "persistentvolumes", None, Some("volume")), None).is_err());
-        assert!(nodes.decide("a", &to("get", "secrets", Some("driver"), Some("login")), None).is_err());
+        assert_eq!(nodes.decide("a", &to("get", "persistentvolumes", None, Some("volume")), None), unrelated("a"));
+        assert_eq!(nodes.decide("a", &to("get", "secrets", Some("driver"), Some("login")), None), unrelated("a"));
         nodes.write(|graph| graph.set_volume("volume", None));
         assert!(nodes.write(|graph| graph.claims.is_empty() && graph.volumes.is_empty()));
         assert_eq!(nodes.decide("a", &to("create", "serviceaccounts/token", Some("n"), Some("bot")), None), Ok(()));
-        assert!(nodes.decide("a", &to("create", "serviceaccounts/token", Some("n"), Some("default")), None).is_err());
+        assert_eq!(
+            nodes.decide("a", &to("create", "serviceaccounts/token", Some("n"), Some("default")), None),
+            unrelated("a")
+        );
         assert_eq!(
             nodes.decide("a", &to("list", "secrets", Some("n"), None), None).unwrap_err(),
             "No Object name found"
         );
         nodes.write(|graph| graph.remove_pod("n/p"));
-        assert!(nodes.decide("a", &to("get", "secrets", Some("n"), Some("env")), None).is_err());
+        assert_eq!(nodes.decide("a", &to("get", "secrets", Some("n"), Some("env")), None), unrelated("a"));
         assert!(nodes.write(|graph| graph.nodes.is_empty()));
     }
 
@@ -363,7 +368,8 @@ mod tests {
     fn a_node_has_its_own_lease_and_the_rules_of_its_role() {
         let nodes = Nodes::default();
         assert_eq!(nodes.decide("a", &to("update", "leases", Some(LEASES), Some("a")), None), Ok(()));
-        assert!(nodes.decide("a", &to("update", "leases", Some(LEASES), Some("b")), None).is_err());
+        let error = nodes.decide("a", &to("update", "leases", Some(LEASES), Some("b")), None).unwrap_err();
+        assert!(error.contains("with the same name as the requesting node"), "{error}");
         for (name, may) in
             [("heartbeat.skep.io.a", true), ("heartbeat.skep.io.b", false), ("address.skep.io.192.0.2.1", true)]
         {
@@ -373,8 +379,9 @@ mod tests {
                 "{name}"
             );
         }
-        assert!(nodes.decide("a", &to("get", "leases", Some("kube-system"), Some("a")), None).is_err());
+        let error = nodes.decide("a", &to("get", "leases", Some("kube-system"), Some("a")), None).unwrap_err();
+        assert!(error.contains("can only access leases in the"), "{error}");
         assert_eq!(nodes.decide("a", &to("patch", "pods/status", Some("n"), Some("p")), None), Ok(()));
-        assert!(nodes.decide("a", &to("patch", "pods", Some("n"), Some("p")), None).is_err());
+        assert_eq!(nodes.decide("a", &to("patch", "pods", Some("n"), Some("p")), None), Err(String::new()));
     }
 }

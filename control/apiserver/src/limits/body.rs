@@ -118,7 +118,7 @@ mod tests {
         assert!(!to_slow.is_closed());
         readers.end_slow(Instant::now().plus(Duration::from_secs(1)));
         assert!(to_slow.is_closed() && !to_idle.is_closed(), "the body is dropped without a poll");
-        assert!(slow.next().await.unwrap().is_err());
+        assert_eq!(slow.next().await.unwrap().unwrap_err().to_string(), "client is too slow");
     }
 
     #[tokio::test]
@@ -135,7 +135,8 @@ mod tests {
         let whole = limits.reserve(&account, USER_REQUEST_BYTES_MAX).unwrap().attach_to_body(response::full("abc"));
         assert_eq!(whole.size_hint().exact(), Some(3));
         let unread = BodyDataStream::new(whole).next().await;
-        assert!(limits.reserve(&account, 0).is_err());
+        let error = limits.reserve(&account, 0).map(drop).unwrap_err().to_string();
+        assert!(error.contains("too many bytes in requests"), "{error}");
         drop(unread);
         assert!(limits.reserve(&account, 0).is_ok());
     }

@@ -280,7 +280,8 @@ mod tests {
     async fn a_panic_reaches_the_caller_and_frees_the_thread() {
         let large = meter(&Arc::new(Limits::new()), "a", Size::Large);
         for _ in 0..=*THREADS {
-            assert!(catch_future(large.run::<()>(async { panic!("planted") })).await.is_err());
+            let error = catch_future(large.run::<()>(async { panic!("planted") })).await.unwrap_err().to_string();
+            assert!(error.contains("planted"), "{error}");
         }
     }
 

@@ -218,6 +218,6 @@ mod tests {
         }
         // After an upgrade, nodes stay backends before they are confirmed.
         assert_eq!(with_backends(vec![node("b"), good], cloud).await.unwrap(), "ab");
-        assert!(with_backends(vec![node("b"), node("x")], cloud).await.is_err());
+        assert!(with_backends(vec![node("b"), node("x")], cloud).await.unwrap_err().message.contains('x'));
     }
 }

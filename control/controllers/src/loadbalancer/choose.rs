@@ -202,7 +202,8 @@ mod tests {
         let dual = service("d", "", json!({"/spec/ipFamilies": ["IPv6", "IPv4"]}));
         assert_eq!(of(&[one], &dual), "2001:db8::5 192.0.2.2");
         let foreign = service("f", "", json!({"/metadata/namespace": "other"}));
-        assert!(given(&pools, &[], &foreign).is_err());
+        let error = given(&pools, &[], &foreign).unwrap_err();
+        assert!(error.contains("no pool for this Service"), "{error}");
     }
 
     #[test]

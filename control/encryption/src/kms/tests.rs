@@ -71,7 +71,8 @@ async fn a_plugin_encrypts_the_seed_of_the_keys() {
     let (dir, plugin) = (tempfile::tempdir().unwrap(), Plugin::default());
     let value = Bytes::from_static(br#"{"kind":"Secret"}"#);
     let first = encryption(&dir);
-    assert!(refresh(&first).await.is_err());
+    let error = refresh(&first).await.unwrap_err();
+    assert!(error.contains("code = Unavailable"), "{error}");
     assert!(first.encrypt(KEY, &value).unwrap_err().contains("KMS plugin \"vault\" is unavailable"));
 
     let _serving = serve(&plugin, &dir);
@@ -80,7 +81,11 @@ async fn a_plugin_encrypts_the_seed_of_the_keys() {
     assert!(stored.starts_with(b"k8s:enc:kms:v2:vault:"));
     assert_eq!(first.decrypt(KEY, &stored).await.unwrap(), value);
     assert_eq!(plugin.decrypted.load(Ordering::Relaxed), 0, "the seed is known");
-    assert!(first.decrypt(b"/registry/core/secrets/default/b", &stored).await.is_err(), "a value stays at its path");
+    assert_eq!(
+        first.decrypt(b"/registry/core/secrets/default/b", &stored).await.unwrap_err(),
+        "wrong key or corrupt value",
+        "a value stays at its path"
+    );
 
     // Another server asks once.
     let second = encryption(&dir);
@@ -104,7 +109,8 @@ async fn values_are_read_again_after_an_outage_between_health_checks() {
     let encryption = encryption(&dir);
     let line = include_str!("../../tests/upstream_kms.txt").lines().next().unwrap();
     let stored = [b"k8s:enc:kms:v2:vault:", &STANDARD.decode(line).unwrap()[..]].concat();
-    assert!(encryption.decrypt(KEY, &stored).await.is_err());
+    let error = encryption.decrypt(KEY, &stored).await.unwrap_err();
+    assert!(error.contains("KMS plugin \"vault\": rpc error"), "{error}");
     let _serving = serve(&plugin, &dir);
     let (healthy, mut changes) = tokio::sync::watch::channel(true);
     for (refuses, is_notified) in [(true, false), (false, true), (false, false)] {

@@ -192,7 +192,7 @@ mod tests {
             connect(good, &credentials).unwrap();
         }
         for bad in ["", "ftp://a:1", "https://", "https://a/b", "https://a:b"] {
-            assert!(connect(bad, &credentials).is_err(), "{bad}");
+            assert_eq!(connect(bad, &credentials).unwrap_err().endpoint, bad);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use futures::StreamExt;
 use skep_etcd::{Client, ClientOptions};
-use skep_store::{Compare, CompareOp, CompareTarget, Event, Op, Range, Refusal, Storage, StoreError, Txn, TxnResult};
+use skep_store::{Compare, CompareOp, CompareTarget, Event, Op, Range, Storage, StoreError, Txn, TxnResult};
 use skep_testkit::Etcd;
 
 use crate::harness::{BOUND, Served, etcd_bin_dir};
@@ -103,6 +103,6 @@ async fn a_compacted_watch_ends() {
     let gone = Range { start: "a".into(), revision: 2, ..Range::default() };
     assert!(matches!(store.range(gone).await, Err(StoreError::Compacted { .. })));
     let missing = store.txn(txn(vec![Op::Update { key: "b".into(), value: None, lease: None }])).await;
-    assert!(missing.is_err() && !matches!(missing, Err(StoreError::InvalidTxn(Refusal::EmptyKey))));
+    assert!(matches!(&missing, Err(StoreError::Failed { reason }) if reason.contains("key not found")), "{missing:?}");
     assert!(matches!(store.txn(txn(vec![])).await.map(|done| done.results), Ok(results) if results.is_empty()));
 }

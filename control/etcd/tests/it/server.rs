@@ -125,7 +125,8 @@ async fn a_quiet_watch_outlasts_compactions() {
     served.store.txn(put("quiet", vec![], 0)).await.unwrap();
     assert_eq!(watches.next().await.events.len(), 1);
     served.store.shutdown().await.unwrap();
-    assert!(tokio::time::timeout(BOUND, watches.responses.message()).await.unwrap().is_err());
+    let status = tokio::time::timeout(BOUND, watches.responses.message()).await.unwrap().unwrap_err();
+    assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

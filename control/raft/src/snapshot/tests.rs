@@ -119,9 +119,13 @@ async fn a_damaged_snapshot_is_refused() {
         let mut damaged = whole.clone();
         damaged[at] ^= 1;
         fs::write(from.path("received"), damaged).unwrap();
-        assert!(from.snapshots.received().is_err(), "a flipped bit at {at}");
+        let kind = from.snapshots.received().unwrap_err().kind();
+        assert!(
+            matches!(kind, std::io::ErrorKind::InvalidData | std::io::ErrorKind::UnexpectedEof),
+            "a flipped bit at {at}"
+        );
         fs::write(from.path("received"), &whole[..at]).unwrap();
-        assert!(from.snapshots.received().is_err(), "cut off at {at}");
+        assert_eq!(from.snapshots.received().unwrap_err().kind(), std::io::ErrorKind::UnexpectedEof, "cut off at {at}");
     }
     assert_eq!(from.records().len(), 4);
 }

@@ -105,5 +105,5 @@ async fn the_compactor_bounds_the_number_of_revisions() {
     assert_eq!(compactor.compact(&fixture.store).await, Ok(Some(6)));
     assert_eq!(compactor.compact(&fixture.store).await, Ok(None));
     assert!(fixture.store.range(all(6)).await.is_ok());
-    assert!(fixture.store.range(all(5)).await.is_err());
+    assert_eq!(fixture.store.range(all(5)).await.unwrap_err(), StoreError::Compacted { compact_revision: 6 });
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use skep_raft::{NodeId, Store, Tls, Transport};
+use skep_raft::{NodeId, Store, Tls, Transport, TransportError};
 use skep_store::{Compare, CompareOp, CompareTarget, Op, Revision, Storage, StoreError, Txn};
 use tokio::task::JoinHandle;
 
@@ -296,5 +296,6 @@ async fn clients_without_a_certificate_are_refused() {
             .contains("member certificate is required")
     );
     let stranger = Tls::new(listen(), pki.server(), Pki::new().client()).unwrap();
-    assert!(stranger.call(1, &address, request).await.is_err());
+    let error = stranger.call(1, &address, request).await.unwrap_err();
+    assert!(matches!(error, TransportError::NotSent(_)), "the handshake must fail: {error}");
 }

@@ -117,7 +117,10 @@ fn retain_keys_removes_what_is_not_listed() {
     let merged = strategic_merge(original.clone(), &patch, &deployments).unwrap();
     assert_eq!(merged, json!({"spec": {"strategy": {"type": "Recreate"}}}));
     let patch = json!({"spec": {"strategy": {"$retainKeys": ["type"], "other": 1}}});
-    assert!(strategic_merge(original, &patch, &deployments).is_err());
+    assert_eq!(
+        strategic_merge(original, &patch, &deployments).unwrap_err(),
+        PatchError::NotRetained("other".to_owned())
+    );
 }
 
 #[test]
@@ -141,17 +144,21 @@ fn element_order_keeps_elements_of_the_server() {
 
 #[test]
 fn malformed_patches_are_refused() {
-    for patch in [
-        json!([]),
-        json!({"spec": {"containers": [{"image": "x"}]}}),
-        json!({"spec": {"containers": ["x"]}}),
-        json!({"spec": {"$setElementOrder/containers": 1, "containers": []}}),
-        json!({"spec": {"$setElementOrder/containers": [{"name": "a"}, {"name": "b"}],
+    for (patch, expected) in [
+        (json!([]), "the patch must be an object"),
+        (json!({"spec": {"containers": [{"image": "x"}]}}), "merge key: name"),
+        (json!({"spec": {"containers": ["x"]}}), "an element of containers must be an object"),
+        (json!({"spec": {"$setElementOrder/containers": 1, "containers": []}}), "containers must be a list"),
+        (
+            json!({"spec": {"$setElementOrder/containers": [{"name": "a"}, {"name": "b"}],
             "containers": [{"name": "b"}, {"name": "a"}]}}),
-        json!({"metadata": {"$deleteFromPrimitiveList/finalizers": "a"}}),
+            "are not in the order",
+        ),
+        (json!({"metadata": {"$deleteFromPrimitiveList/finalizers": "a"}}), "finalizers must be a list"),
     ] {
         let original = json!({"spec": {"containers": []}});
-        assert!(strategic_merge(original, &patch, &POD).is_err(), "{patch}");
+        let error = strategic_merge(original, &patch, &POD).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
     }
 }
 

@@ -138,7 +138,8 @@ async fn a_process_that_loses_its_lease_stops_its_work() {
     let leases = Api::<Lease>::namespaced(cluster.client(), NAMESPACE);
     leases.patch(LEASE, &PatchParams::default(), &thief).await.unwrap();
     assert_eq!(process.told().await, "ends");
-    assert!(process.write().await.is_err());
+    let error = process.write().await.unwrap_err().to_string();
+    assert!(error.contains("no longer holds the Lease"), "{error}");
     assert_eq!(cluster.holder().await.unwrap(), "b", "it gives up only its own Lease");
     process.end().await;
 

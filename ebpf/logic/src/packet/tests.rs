@@ -97,7 +97,8 @@ fn a_first_fragment_has_its_transport_header_and_one_fragment_header() {
     let mut short = frame6(44, &[&first(PROTO_UDP)[..], &UDP_8080_TO_53].concat());
     short[19] = 15;
     let twice = frame6(44, &[&first(44)[..], &first(PROTO_UDP), &UDP_8080_TO_53].concat());
-    assert!(IpHeader::parse(&short[..]).is_err() && IpHeader::parse(&twice[..]).is_err());
+    assert_eq!(IpHeader::parse(&short[..]), Err(Malformed));
+    assert_eq!(IpHeader::parse(&twice[..]), Err(Malformed));
 }
 
 #[test]

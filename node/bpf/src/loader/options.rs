@@ -260,8 +260,17 @@ mod tests {
     fn sizes_by_name_are_checked_and_take_precedence() {
         let sizes = Sizes { by_name: "SVC=7, MAGLEV=9".parse().unwrap(), ..Sizes::default() };
         assert_eq!([SVC, MAGLEV, BACKENDS].map(|spec| sizes.of(&spec)), [7, 9, BACKENDS.entries]);
-        for bad in ["SVC", "SVC=0", "SVC=16777217", "OTHER=1", "CT_INDEX=1", "ATTEMPTS=1", "SOCK_ORIGIN=1"] {
-            assert!(bad.parse::<MapSizes>().is_err(), "{bad}");
+        for (bad, expected) in [
+            ("SVC", "expected MAP=ENTRIES"),
+            ("SVC=0", "invalid size of SVC"),
+            ("SVC=16777217", "invalid size of SVC"),
+            ("OTHER=1", "cannot set the size"),
+            ("CT_INDEX=1", "cannot set the size"),
+            ("ATTEMPTS=1", "cannot set the size"),
+            ("SOCK_ORIGIN=1", "cannot set the size"),
+        ] {
+            let error = bad.parse::<MapSizes>().map(drop).unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -52,7 +52,8 @@ mod tests {
         write(dir.path(), &mirror("b.example")).unwrap();
         assert!(!file("a.example").exists() && file("b.example").exists());
         fs::write(file("a.example"), "own").unwrap();
-        write(dir.path(), &mirror("a.example")).unwrap_err();
+        let error = write(dir.path(), &mirror("a.example")).unwrap_err().to_string();
+        assert!(error.contains("a.example/hosts.toml exists"), "{error}");
         assert_eq!(fs::read_to_string(file("a.example")).unwrap(), "own");
     }
 }

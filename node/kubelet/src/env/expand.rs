@@ -62,7 +62,10 @@ mod tests {
         ] {
             let within = |bytes| expand(text, lookup, &mut Budget::new(bytes, "a test"));
             assert_eq!(within(expected.len()).as_deref(), Ok(expected), "{text}");
-            assert!(expected.is_empty() || within(expected.len() - 1).is_err(), "{text}");
+            if let Some(limit) = expected.len().checked_sub(1) {
+                let error = within(limit).unwrap_err().to_string();
+                assert_eq!(error, format!("exceeds the limit of {limit} bytes for a test"), "{text}");
+            }
         }
     }
 }

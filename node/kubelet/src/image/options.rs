@@ -65,7 +65,7 @@ mod tests {
         assert_eq!(["a", "ab", "b/c", "bc"].map(exempts), [true, false, true, false]);
         assert!(!policy.exempts("r.example/a", false) && PullVerification::Never.exempts("r.example/a", false));
         for pattern in ["a", "/*", "r.example/a*", "r.example/a:1"] {
-            PullVerification::parse_pattern(pattern).unwrap_err();
+            assert!(PullVerification::parse_pattern(pattern).unwrap_err().starts_with("must be REGISTRY/PATH"));
         }
     }
 }

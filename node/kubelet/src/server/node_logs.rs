@@ -114,7 +114,8 @@ mod tests {
         file.read_to_string(&mut text).unwrap();
         assert_eq!(text, "text");
         for path in ["outside", "../secret", "/etc/passwd", "none"] {
-            assert!(find(&dir, path).is_err(), "{path}");
+            let expected = if path == "none" { io::ErrorKind::NotFound } else { io::ErrorKind::CrossesDevices };
+            assert_eq!(find(&dir, path).map(drop).unwrap_err().kind(), expected, "{path}");
         }
     }
 }

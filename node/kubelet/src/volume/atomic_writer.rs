@@ -141,7 +141,7 @@ mod tests {
         write(dir.path(), &payload(&[("a", "3")]), None).unwrap();
         assert!(dir.path().join("mount-point").is_dir());
         assert_eq!(fs::read_to_string(dir.path().join("a")).unwrap(), "3");
-        assert!(fs::symlink_metadata(dir.path().join("deep")).is_err());
+        assert_eq!(fs::symlink_metadata(dir.path().join("deep")).unwrap_err().kind(), io::ErrorKind::NotFound);
         assert!(!dir.path().join(first).exists());
         assert_eq!(fs::metadata(dir.path().join("a")).unwrap().permissions().mode() & 0o777, 0o640);
     }
@@ -164,7 +164,8 @@ mod tests {
     fn refuses_paths_that_leave() {
         let dir = tempfile::tempdir().unwrap();
         for path in ["../x", "/x", "a/../../x", ""] {
-            assert!(write(dir.path(), &payload(&[(path, "1")]), None).is_err(), "{path}");
+            let error = write(dir.path(), &payload(&[(path, "1")]), None).unwrap_err().to_string();
+            assert!(error.contains("is outside its volume"), "{error}");
         }
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "failed attempts leave nothing behind");
     }

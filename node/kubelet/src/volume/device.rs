@@ -90,6 +90,7 @@ mod tests {
     #[test]
     fn a_source_is_never_an_option() {
         assert_eq!(operand("files.test:/a"), Ok("files.test:/a"));
-        assert!(operand("-files.test:/a").is_err());
+        let error = operand("-files.test:/a").unwrap_err();
+        assert!(error.contains("must not begin with a dash"), "{error}");
     }
 }

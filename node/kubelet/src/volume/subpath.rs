@@ -95,8 +95,11 @@ mod tests {
         bind(&volume, "new/dir", &dir.path().join("sub/1")).unwrap();
         let mode = |path: &str| fs::metadata(volume.join(path)).unwrap().permissions().mode();
         assert_eq!([mode("new"), mode("new/dir")], [0o43_777; 2], "directories with the mode of the volume");
-        for path in ["out", "out/passwd", "../x", "/etc"] {
-            assert!(bind(&volume, path, &dir.path().join("sub/2")).is_err(), "{path}");
+        for (path, expected) in
+            [("out", "a symlink"), ("out/passwd", "a symlink"), ("../x", "must not leave"), ("/etc", "must not leave")]
+        {
+            let error = bind(&volume, path, &dir.path().join("sub/2")).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
         }
         let refusal = bind(&volume, "out", &dir.path().join("sub/2")).unwrap_err();
         skep_cri::remove_tree(&dir.path().join("sub")).unwrap();

@@ -314,7 +314,8 @@ mod tests {
             panic!("planted");
         });
         let fresh = State::lock(&state, Vec::new);
-        assert!(panicked.is_err() && discarded.is_cancelled() && !state.is_poisoned());
+        assert_eq!(panicked.unwrap_err().to_string(), "panicked: planted");
+        assert!(discarded.is_cancelled() && !state.is_poisoned());
         assert!(!fresh.synced && !fresh.discarded.is_cancelled());
         assert_eq!(fresh.model.state().endpoints[&address], skep_netmodel::Enforcement::BOTH);
     }

@@ -126,7 +126,7 @@ impl Running {
                 return Running { stop, task };
             }
             let nap = tokio::time::timeout(Duration::from_millis(20), &mut task).await;
-            assert!(nap.is_err(), "the node ended: {nap:?}");
+            assert!(matches!(nap, Err(tokio::time::error::Elapsed { .. })), "the node ended: {nap:?}");
         }
         panic!("the node does not come up");
     }

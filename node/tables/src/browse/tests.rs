@@ -55,7 +55,9 @@ fn a_damaged_copy_is_refused() {
     for damage in damages {
         let mut maps = node();
         damage(maps.0.get_mut("ROUND_ROBIN").unwrap());
-        assert!(browse(&maps, &Selection { map: "ROUND_ROBIN", ..Selection::default() }).is_err());
+        let reason =
+            browse(&maps, &Selection { map: "ROUND_ROBIN", ..Selection::default() }).map(drop).unwrap_err().reason;
+        assert!(reason.starts_with("invalid") && reason.ends_with("in the archive"), "{reason}");
     }
 }
 

@@ -48,7 +48,8 @@ fn a_pod_calls_the_api_with_its_own_token() -> anyhow::Result<()> {
         kubectl(&["auth", "can-i", verb, resource, "--as=system:serviceaccount:e2e-access:bot"])
     };
     assert_eq!(can("list", "configmaps")?.trim(), "yes");
-    assert!(can("list", "secrets").is_err(), "can-i exits with 1 if the answer is no");
+    let error = can("list", "secrets").unwrap_err().to_string();
+    assert!(error.contains(": no"), "{error}");
     let list = kubectl(&["auth", "can-i", "--list", "--as=system:serviceaccount:e2e-access:bot"])?;
     assert!(list.contains("configmaps") && list.contains("selfsubjectrulesreviews"), "{list}");
     let who = kubectl(&["auth", "whoami", "--as=jane", "--as-group=people"])?;

@@ -29,6 +29,13 @@ fn wget(test: &TestFleet, node: &str, url: &str) -> Result<String> {
     crate::wget(test.fleet.on_node(node, "busybox")?, url)
 }
 
+/// Asserts that wget could not connect, or that its timeout ended it before it printed anything.
+#[track_caller]
+fn assert_unreachable(result: Result<String>) {
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains("can't connect") || error.ends_with(": "), "{error}");
+}
+
 /// Waits until a pod answers a process on a node.
 fn wait_for_answer(test: &TestFleet, node: &str, url: &str, pod: &str) -> Result<()> {
     wait_until(&format!("{pod} to answer {node} at {url}"), WITHIN, || {
@@ -171,7 +178,7 @@ fn pods_of_two_nodes_reach_each_other() -> Result<()> {
     wait_ready(&test, &["later-one", "later-two"])?;
 
     test.fleet.cut(&one, &two)?;
-    assert!(wget(&test, &one, &url).is_err(), "a cut link carries nothing");
+    assert_unreachable(wget(&test, &one, &url));
     test.fleet.heal()?;
     wait_for_answer(&test, &one, &url, "echo-two")
 }
@@ -387,7 +394,7 @@ fn a_services_port_answers_at_every_node() -> Result<()> {
     // check says so.
     let port = field("local", "{.spec.ports[0].nodePort}")?;
     wait_for_answer(&test, &one, &format!("{}/name", at(&two, &port)?), "echo-two")?;
-    assert!(wget(&test, &two, &format!("{}/name", at(&one, &port)?)).is_err());
+    assert_unreachable(wget(&test, &two, &format!("{}/name", at(&one, &port)?)));
     let port = field("local", "{.spec.healthCheckNodePort}")?;
     let (healthy, unhealthy) = (at(&two, &port)?, at(&one, &port)?);
     wait_until("a healthy node", WITHIN, || {

@@ -135,7 +135,8 @@ fn an_archive_answers_as_the_node_did(test: &TestCluster, file: &str) -> Result<
     assert_eq!(net(&format!("diff {file} {file}"))?.trim(), "no differences");
     test.cluster.kubectl(&["create", "service", "clusterip", "later", "--tcp=80"])?;
     test.wait_until("the new Service", || net("service get default/later").is_ok())?;
-    assert!(net(&format!("service get default/later --from {file}")).is_err());
+    let error = net(&format!("service get default/later --from {file}")).unwrap_err().to_string();
+    assert!(error.contains("no service default/later"), "{error}");
     let diff = test.cluster.skep_net_command(&["diff", file]).output()?;
     let text = String::from_utf8(diff.stdout)?;
     assert!(diff.status.code() == Some(1) && text.contains("default/later") && !text.contains("kube-dns"), "{text}");

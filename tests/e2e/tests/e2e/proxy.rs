@@ -329,7 +329,8 @@ fn the_service_proxy_serves_a_cluster_of_others() -> Result<()> {
     for label in ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"] {
         stock.kubectl(&["label", "service", "web", &format!("{label}=other")])?;
         wait_until("the Service to belong to another proxy", WITHIN, || Ok(!listed(&stock)?))?;
-        assert!(stock.call_from_outside(30_080).is_err(), "nobody is at the node's port");
+        let error = format!("{:#}", stock.call_from_outside(30_080).unwrap_err());
+        assert!(error.contains("Connection refused"), "{error}");
         stock.kubectl(&["label", "service", "web", &format!("{label}-")])?;
         stock.wait_for_answer_of("pod0")?;
     }
@@ -461,7 +462,8 @@ fn a_former_kube_proxy_is_cleaned_up() -> Result<()> {
     }
     let tables = run("nft", "list tables")?;
     assert!(!tables.contains("kube-proxy") && tables.contains("table ip somebody-elses"), "{tables}");
-    assert!(run("ip", "link show dev kube-ipvs0").is_err());
+    let error = format!("{:#}", run("ip", "link show dev kube-ipvs0").unwrap_err());
+    assert!(error.contains("does not exist"), "{error}");
     assert_eq!(clean()?, "no kube-proxy state found");
     Ok(())
 }

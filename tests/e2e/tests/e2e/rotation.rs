@@ -155,9 +155,12 @@ fn all_keys_are_rotated_without_a_failed_request_and_despite_interruptions() -> 
         Ok(account_file(fleet, "running", "ca.crt")?.trim() == ca.trim())
     })?;
     old.with_token(fleet, &fleet.kubectl(LEGACY_TOKEN)?)?;
-    assert!(old.with_token(fleet, &old_token).is_err() && old.with_token(fleet, &old_legacy).is_err());
-    assert!(read(Command::new(skep_e2e::kubectl()?).args(["--kubeconfig", &file("admin"), "get", "ns"])).is_err());
-    assert!(old.with_certificate(fleet, &file(&nodes[0])).is_err());
+    for token in [&old_token, &old_legacy] {
+        assert_refused(old.with_token(fleet, token), &["You must be logged in"]);
+    }
+    let as_admin = read(Command::new(skep_e2e::kubectl()?).args(["--kubeconfig", &file("admin"), "get", "ns"]));
+    assert_refused(as_admin, BAD_CERTIFICATE);
+    assert_refused(old.with_certificate(fleet, &file(&nodes[0])), BAD_CERTIFICATE);
     let old_join: Vec<&str> = old_join.iter().map(String::as_str).collect();
     let refused = fleet.join_unknown_node(&dir.path().join("stranger"), &old_join)?;
     assert!(String::from_utf8_lossy(&refused.stderr).contains("does not match --ca-cert-hash"));
@@ -190,4 +193,13 @@ fn the_keys_of_a_single_process_are_rotated_twice() -> Result<()> {
     test.apply(&pod("after", "e2e-rotate-up"))?;
     test.cluster.kubectl(PODS_ARE_READY)?;
     test.cluster.kubectl(&["exec", "after", "--", "true"]).map(drop)
+}
+
+/// What kubectl prints for a refused certificate. A reset can overtake the TLS alert.
+const BAD_CERTIFICATE: &[&str] = &["tls: ", "Unable to connect", "connection reset", "You must be logged in"];
+
+#[track_caller]
+fn assert_refused(result: Result<String>, reasons: &[&str]) {
+    let error = result.unwrap_err().to_string();
+    assert!(reasons.iter().any(|reason| error.contains(reason)), "{error}");
 }

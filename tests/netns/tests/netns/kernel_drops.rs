@@ -96,7 +96,8 @@ fn the_node_of_a_drop_counts_it_once_with_the_kernels_reason() {
     node.datapath().set_watches(&[failures(); WATCHES_MAX]).unwrap();
     let (socket, mut sent) = (datagrams_at(&pod.netns, 0, (OUTSIDE, PORT).into()), 0);
     while node.counter(Metric::KernelDropNotReported) == 0 {
-        assert!(socket.send(b"x").is_err() && sent < 10_000, "events are limited");
+        assert_eq!(socket.send(b"x").unwrap_err().kind(), std::io::ErrorKind::PermissionDenied);
+        assert!(sent < 10_000, "events are limited");
         sent += 1;
     }
     let reported = std::iter::from_fn(|| events.next_event()).filter(|it| it.dst_port.get() == PORT).count();

@@ -110,7 +110,7 @@ fn services_come_and_go() {
     served.slice("two", &[served.pod(1)]);
     assert_eq!((served.call(VIP), served.call(other)), (Ok("pod0".to_owned()), Ok("pod1".to_owned())));
     served.write(|model| model.remove_service("test", "one"));
-    assert!(served.call_from_outside(AT_NODE).is_err());
+    assert_eq!(served.call_from_outside(AT_NODE), Err(ErrorKind::ConnectionRefused));
     assert_eq!(served.call(other), Ok("pod1".to_owned()), "the other one stays up");
     served.service("one", *VIP.ip(), node_ports());
     assert_eq!(served.call(VIP), Ok("pod0".to_owned()), "at the address that it had");

@@ -157,7 +157,8 @@ mod tests {
         assert_eq!(case.render(0).unwrap()["spec"], grown);
         assert_ne!(case.render(1).unwrap()["spec"], grown);
         case.counts.insert("/spec".to_owned(), GROWN_BYTES_MAX);
-        assert!(case.render(0).is_err());
+        let error = case.render(0).unwrap_err().to_string();
+        assert!(error.contains("has more than"), "{error}");
     }
 
     #[test]

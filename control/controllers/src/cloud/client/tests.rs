@@ -46,7 +46,8 @@ async fn a_server_is_called_once_it_listens() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("cloud.sock");
     let plugin: Plugin = format!("unix://{}", socket.display()).parse().unwrap();
-    assert!(plugin.call::<_, Capabilities>("GetCapabilities", Empty {}).await.is_err());
+    let error = plugin.call::<_, Capabilities>("GetCapabilities", Empty {}).await.unwrap_err().to_string();
+    assert!(error.contains("GetCapabilities: Unavailable"), "{error}");
     let incoming = UnixListenerStream::new(tokio::net::UnixListener::bind(&socket).unwrap());
     tokio::spawn(tonic::transport::Server::builder().serve_with_incoming(CloudServer::new(Machines), incoming));
     let instance: Instance =

@@ -89,7 +89,9 @@ fn an_admin_deny_does_not_depend_on_the_sockets_of_a_pod() {
         rises(node, Metric::DropEgressPolicy, 1, || stream.write_all(b"ping").unwrap());
         stream.set_nonblocking(true).unwrap();
     }
-    assert!(idle.iter().chain(&picked_up).all(|stream| stream.peek(&mut [0]).is_err()), "an echo has arrived");
+    for stream in idle.iter().chain(&picked_up) {
+        assert_eq!(stream.peek(&mut [0]).expect_err("an echo has arrived").kind(), std::io::ErrorKind::WouldBlock);
+    }
 }
 
 #[test]

@@ -110,7 +110,8 @@ fn requested_address_is_validated() {
         ["spec.clusterIPs: Invalid value: [\"10.96.0.10\"]: failed to allocate IP 10.96.0.10: provided IP is already \
           allocated"]
     );
-    assert!(allocate(&mut asked("10.96.255.255"), None, &pools).is_err());
+    let error = text(allocate(&mut asked("10.96.255.255"), None, &pools)).concat();
+    assert!(error.contains("does not match the current range"), "{error}");
     let mut current = asked("10.96.0.10");
     current.cluster_ips = Some(vec!["10.96.0.10".to_owned()]);
     allocate(&mut current.clone(), Some(&current), &pools).unwrap();
