@@ -43,10 +43,6 @@ const ENVIRONMENT: &str = "/etc/skep/environment";
 /// The running binary, even if its file has been replaced.
 const OWN_BINARY: &str = "/proc/self/exe";
 
-/// Earlier builds serve DNS inside the node's daemon, and have no CA for nodes. A rollback to them
-/// needs more steps.
-const FIRST_RELEASE: semver::Version = semver::Version::new(0, 2, 0);
-
 /// The default user that the server runs as.
 const USER: &str = "skep";
 

@@ -100,8 +100,7 @@ pub(crate) struct Cluster {
     audit: Audit,
 }
 
-/// Authentication and authorization options, as in kube-apiserver. All files are reloaded on
-/// change.
+/// Authentication, authorization and admission options, as in kube-apiserver.
 #[derive(clap::Args)]
 struct Access {
     /// Path to an AuthenticationConfiguration with OIDC issuers and anonymous access rules.
@@ -117,6 +116,10 @@ struct Access {
     /// [default: Node, RBAC].
     #[arg(long, value_name = "FILE")]
     authorization_config: Option<PathBuf>,
+    /// Path to an AdmissionConfiguration with the defaults and exemptions of Pod Security. Changes
+    /// need a restart.
+    #[arg(long, value_name = "FILE")]
+    admission_control_config_file: Option<PathBuf>,
 }
 
 impl Access {
@@ -126,6 +129,7 @@ impl Access {
             token_webhook: self.authentication_token_webhook_config_file.clone(),
             token_webhook_ttl: self.authentication_token_webhook_cache_ttl,
             authorization_config: self.authorization_config.clone(),
+            admission_config: self.admission_control_config_file.clone(),
         }
     }
 }

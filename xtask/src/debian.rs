@@ -29,9 +29,9 @@ const RECIPES: [Recipe; 5] = [
 
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
-/// The Debian release with containerd 2, and the upstream version. Debian keeps only the newest
-/// revision of a package, so the revision is open.
-const CONTAINERD: (&str, &str) = ("forky", "2.1.9");
+/// The Debian release with containerd 2, and the major version. Debian keeps only the newest
+/// version of a package, so an exact one would disappear.
+const CONTAINERD: (&str, &str) = ("forky", "2");
 
 const PATH: &str = "PATH=/usr/lib/postgresql/15/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -95,7 +95,7 @@ pub(crate) fn containerd() -> Result<PathBuf> {
         let site = site.lines().next().context("apt has no Debian source")?;
         fs::write(work.path().join("sources.list"), format!("deb [signed-by={KEYRING}] {site} {release} main\n"))?;
         fs::create_dir_all(work.path().join("lists/partial"))?;
-        for verb in [&["update"][..], &["download", &format!("containerd={version}+*")]] {
+        for verb in [&["update"][..], &["download", &format!("containerd={version}.*")]] {
             let mut apt = Command::new("apt-get");
             for (option, file) in [
                 ("Etc::SourceList", "sources.list"),
@@ -106,7 +106,7 @@ pub(crate) fn containerd() -> Result<PathBuf> {
                 apt.arg(format!("-oDir::{option}={}", work.path().join(file).display()));
             }
             run(apt.arg("-qq").args(verb).current_dir(work.path()))
-                .context("if Debian has replaced this version, update CONTAINERD in xtask/src/debian.rs")?;
+                .context("download containerd 2 (or set SKEP_CONTAINERD to a directory with its binaries)")?;
         }
         run(Command::new("sh").args(["-c", "dpkg-deb --extract containerd_*.deb root"]).current_dir(work.path()))?;
         fs::create_dir_all(paths::cache().join("tools"))?;

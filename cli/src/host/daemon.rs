@@ -13,7 +13,6 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::{BINARY, output, remove, write};
-use crate::systemd::NOTIFY_SOCKET;
 
 /// Log directory for daemons that run without systemd.
 pub(super) const LOG_DIR: &str = "/var/log/skep";
@@ -103,7 +102,6 @@ impl Daemon {
     /// `systemctl restart` would wait for readiness without a timeout.
     fn restart_unit(self) -> Result<Option<Process>> {
         self.stop()?;
-        self.ensure_unit_type()?;
         systemctl(&["start", "--no-block", &self.to_string()])?;
         let began = Instant::now();
         loop {
@@ -114,19 +112,6 @@ impl Daemon {
             }
             std::thread::sleep(STOP_INTERVAL);
         }
-    }
-
-    /// After a rollback, the installed binary may be one that never reports its readiness.
-    fn ensure_unit_type(self) -> Result<()> {
-        let drop_in = self.unit_path().with_added_extension("d").join("10-no-notify.conf");
-        let notifies =
-            output(Command::new(BINARY).args(["node", "--help"])).is_ok_and(|help| help.contains(NOTIFY_SOCKET));
-        match (notifies, drop_in.exists()) {
-            (true, true) => remove(drop_in)?,
-            (false, false) => write(drop_in, &b"[Service]\nType=exec\nWatchdogSec=0\n"[..], 0o644)?,
-            _ => return Ok(()),
-        }
-        systemctl(&["daemon-reload"]).map(drop)
     }
 
     pub(super) fn process(self) -> Result<Option<Process>> {
@@ -249,10 +234,11 @@ mod tests {
         }
     }
 
+    /// Skep 0.2 turns off the watchdog of a binary whose help lacks this word.
     #[test]
     fn the_help_says_that_readiness_is_reported() {
         let help = crate::Args::try_parse_from(["skep", "node", "--help"]).err().unwrap().to_string();
-        assert!(help.contains(NOTIFY_SOCKET), "{help}");
+        assert!(help.contains(crate::systemd::NOTIFY_SOCKET), "{help}");
     }
 
     #[test]

@@ -18,6 +18,8 @@ use super::{Machine, Record, if_found, lock, output, remove, write};
 
 /// The commands that undo the changes to ufw and firewalld, as JSON.
 const UNDO: &str = "/opt/skep/firewall.json";
+/// The port of single-hop BFD (RFC 5881).
+const BFD_PORT: u16 = 3784;
 
 #[derive(clap::Args)]
 #[command(after_help = "Example: skep firewall open --dry-run
@@ -160,6 +162,8 @@ impl Needs {
             // Any node may be chosen to run the ingress proxy, and its clients keep their
             // addresses.
             needs.ports.push(Ports { last: *PROXY_PORTS.end(), ..Ports::tcp(*PROXY_PORTS.start()) });
+            // BFD is enabled through the API, at any time. BGP needs no port: the node connects.
+            needs.ports.push(Ports::udp(BFD_PORT));
             needs.interfaces.push(format!("{HOST_PREFIX}+"));
             if node.options.routing == RoutingMode::Vxlan && node.options.encryption != Encryption::Required {
                 needs.ports.push(Ports::udp(node.options.tunnel_port));

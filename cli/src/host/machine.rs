@@ -14,7 +14,6 @@ use skep_server::{ServerEntry, StoreOptions};
 
 use super::daemon::Daemon;
 use super::plan::Plan;
-use super::{BINARY, FIRST_RELEASE, version};
 use crate::config::Config;
 use crate::health::{check_api, check_datapath};
 
@@ -85,6 +84,7 @@ impl Machine {
             ("authentication-config", options.access.authentication_config.as_ref()),
             ("authentication-token-webhook-config-file", options.access.token_webhook.as_ref()),
             ("authorization-config", options.access.authorization_config.as_ref()),
+            ("admission-control-config-file", options.access.admission_config.as_ref()),
             ("audit-policy-file", options.audit.as_ref().map(|audit| &audit.policy)),
         ];
         for (key, file) in files.into_iter().filter_map(|(key, file)| Some((key, file?))) {
@@ -118,13 +118,6 @@ impl Machine {
     /// Returns once the new process is ready, and fails as soon as it exits.
     pub(super) async fn restart(&self, daemon: Daemon, timeout: Duration) -> Result<()> {
         let process = daemon.restart()?;
-        if let (Daemon::Node, Some(node)) = (daemon, &self.node)
-            && version(Path::new(BINARY))? < FIRST_RELEASE
-        {
-            skep_noded::stop_dns_server(&node.options.state_dir).context("stop the newer version's DNS server")?;
-            skep_noded::stop_ingress_proxy(&node.options.state_dir)
-                .context("stop the newer version's ingress proxy")?;
-        }
         let (began, started) = (Instant::now(), Timestamp::now());
         loop {
             let outcome = self.check(daemon, Some(started)).await;

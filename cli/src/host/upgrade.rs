@@ -81,6 +81,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     let machine = record.machine()?;
     let (from, to) = (version(Path::new(BINARY))?, version(&new)?);
+    check_version(&from).and(check_version(&to))?;
     output(Command::new(&new).args(["config", "check"])).context("the new binary rejects the settings")?;
     if !args.force && !args.rollback {
         block_on(check_cluster(&machine, &to)).context("nothing was changed (--force skips this check)")?;
@@ -132,6 +133,15 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         block_on(async { drain::uncordon(client(kubeconfig).await?, node).await }).context("uncordon the node")?;
     }
     outcome.inspect(|()| println!("\nThe daemons run {to}.")).map(|()| ExitCode::SUCCESS)
+}
+
+/// Refuses the builds before the first release, which all have one version (ADR 362).
+fn check_version(version: &Version) -> Result<()> {
+    ensure!(
+        *version > Version::new(0, 1, 0),
+        "Skep {version} is too old: use Skep 0.2 to upgrade from it or roll back to it"
+    );
+    Ok(())
 }
 
 impl Args {

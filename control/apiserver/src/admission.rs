@@ -8,6 +8,7 @@
 mod address_lease;
 mod addresses;
 mod certificates;
+mod config;
 mod devices;
 mod dry_run;
 mod field_limits;
@@ -183,6 +184,7 @@ pub(crate) struct Admission {
     service_accounts: Option<Served>,
     storage_classes: Option<Served>,
     holders: Holders,
+    pod_security: config::PodSecurity,
     pod_ranges: Vec<(IpNet, u8)>,
     external_ip_cidrs: Vec<IpNet>,
     allocates_pod_cidrs: bool,
@@ -199,11 +201,12 @@ impl Admission {
         (policies, webhooks, extensions): (Policies, Webhooks, Arc<ExtensionClients>),
         registry: &Registry,
         options: &crate::Options,
-    ) -> Self {
+    ) -> Result<Self, crate::options::Error> {
+        let pod_security = options.access.admission_config.as_deref().map(config::PodSecurity::read).transpose()?;
         let mut disabled = options.disabled_admission.clone();
         disabled.extend((!options.deny_external_ips).then(|| addresses::DENY_EXTERNAL_IPS.to_owned()));
         let find = |group, plural| Served::find(registry, group, "v1", plural);
-        Self {
+        Ok(Self {
             storage,
             authorizers,
             policies,
@@ -225,8 +228,9 @@ impl Admission {
             pod_ranges: options.pod_ranges.clone(),
             external_ip_cidrs: options.external_ip_cidrs.clone(),
             disabled,
+            pod_security: pod_security.unwrap_or_default(),
             advisor: OnceLock::new(),
-        }
+        })
     }
 
     /// The precondition of a create transaction: the namespace's key and revision.

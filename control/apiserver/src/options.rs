@@ -72,9 +72,12 @@ pub struct Options {
     pub audit: Option<AuditOptions>,
 }
 
-/// Authentication and authorization settings.
+/// Authentication, authorization and admission settings.
 #[derive(Clone, Debug)]
 pub struct AccessOptions {
+    /// Pod Security's defaults and exemptions: upstream's `AdmissionConfiguration`. It is read at
+    /// startup.
+    pub admission_config: Option<PathBuf>,
     /// OIDC issuers and anonymous access: upstream's `AuthenticationConfiguration`. Like the
     /// following files, it is reloaded on change.
     pub authentication_config: Option<PathBuf>,
@@ -94,6 +97,7 @@ impl Default for AccessOptions {
             token_webhook: None,
             token_webhook_ttl: Duration::from_secs(120),
             authorization_config: None,
+            admission_config: None,
         }
     }
 }

@@ -130,7 +130,7 @@ impl ApiServer {
         let storage = Arc::new(Storage { store, overrides, cache, ranges, converter });
         let indexes = (Arc::clone(&authorizers), holders);
         let reviewers = (policies, webhooks, extensions);
-        let admission = Admission::new(Arc::clone(&storage), indexes, reviewers, &registry, &options);
+        let admission = Admission::new(Arc::clone(&storage), indexes, reviewers, &registry, &options)?;
         let writer =
             Arc::new(Writer { storage, admission, pacing: Default::default(), precedence: Default::default() });
         let restored = address::restore_all(&writer, &registry).await;

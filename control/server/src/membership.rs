@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use http::{Request, StatusCode, header};
@@ -29,6 +30,7 @@ const MEMBER_FILE: &str = "member-id";
 const ENCRYPTION_FILE: &str = "encryption.yaml";
 /// A joining server writes this file last.
 const LAST_FILE: &str = "ca.key";
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Settings that all servers of a cluster share, by their flags.
 pub(crate) type Settings = BTreeMap<String, String>;
@@ -111,7 +113,8 @@ pub async fn join(client: &Client, options: &crate::Options) -> Result<()> {
     let body = JoinRequest { member, address, settings: settings(options) };
     let request = Request::post("/skep/join").header(header::CONTENT_TYPE, "application/json");
     let request = request.body(serde_json::to_vec(&body)?)?;
-    let answer: JoinAnswer = client.request(request).await.context("send join request")?;
+    let answer = tokio::time::timeout(JOIN_TIMEOUT, client.request::<JoinAnswer>(request)).await;
+    let answer = answer.context("the server does not respond to the join request")?.context("send join request")?;
     let last = answer.files.get(LAST_FILE).with_context(|| format!("join response lacks {LAST_FILE}"))?;
     for name in shared_files().filter(|name| name != LAST_FILE) {
         answer.files.get(&name).map_or(Ok(()), |text| write_private(&pki.join(&name), text))?;

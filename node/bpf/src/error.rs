@@ -53,6 +53,12 @@ pub enum Error {
         /// The expected value.
         expected: u32,
     },
+    /// The pinned maps are too old to be migrated.
+    #[error("pinned maps have ABI version {found}, from before Skep 0.2: upgrade to 0.2 first, or reboot the node")]
+    TooOld {
+        /// The version in `CONFIG`.
+        found: u32,
+    },
     /// The embedded object cannot be loaded.
     #[error("cannot load the eBPF object")]
     Object(#[source] Box<aya::EbpfError>),

@@ -133,13 +133,11 @@ impl Install {
             .collect()
     }
 
-    /// Whether the directory has the standard plugin of this name. Ours is the script, or in
-    /// earlier versions the same file as the main plugin.
+    /// Whether the directory has the standard plugin of this name, rather than our script.
     fn has_other_loopback(&self) -> bool {
-        let [plugin, loopback] = [PLUGIN, LOOPBACK].map(|name| self.bin_dir.join(name));
-        let len = |path: &Path| fs::metadata(path).ok().map(|file| file.len());
+        let loopback = self.bin_dir.join(LOOPBACK);
         let is_script = || fs::read(&loopback).is_ok_and(|it| it == LOOPBACK_SCRIPT.as_bytes());
-        loopback.exists() && len(&loopback) != len(&plugin) && !is_script()
+        loopback.exists() && !is_script()
     }
 }
 

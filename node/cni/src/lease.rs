@@ -109,7 +109,8 @@ pub struct AttachmentKey {
     pub ifname: String,
 }
 
-/// Also reads older files, which hold one address or none.
+/// Also reads older files, which hold one address or none. Skep 0.2 leaves such a file as it is
+/// until a pod starts or ends.
 fn one_or_many<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<IpAddr>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]

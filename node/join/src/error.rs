@@ -72,6 +72,12 @@ pub enum Error {
         /// The API's error.
         source: Box<kube::Error>,
     },
+    /// The server did not respond in time.
+    #[error("the API server {server} does not respond")]
+    Timeout {
+        /// The server's address.
+        server: String,
+    },
     /// A certificate request was denied, or breaks its signer's rules.
     #[error("the certificate request {name} was refused: {why}")]
     RequestRefused {
@@ -112,7 +118,7 @@ impl Error {
 
     /// Whether a retry may succeed: the server was not reached or not ready.
     pub(crate) fn is_transient(&self) -> bool {
-        let Self::Api { source, .. } = self else { return false };
+        let Self::Api { source, .. } = self else { return matches!(self, Self::Timeout { .. }) };
         match &**source {
             kube::Error::Api(status) => status.code >= 500 || status.code == 429,
             _ => true,

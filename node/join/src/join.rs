@@ -14,13 +14,15 @@ use tokio::time::Instant;
 use crate::error::{Error, tls_error};
 use crate::keypair::KeyPair;
 use crate::options::Options;
-use crate::request::{Purpose, obtain};
+use crate::request::{Purpose, submit};
 use crate::servers::ClusterClient;
 use crate::serving::ServingCertificate;
 use crate::{ca, client};
 
 /// How long to wait for the API server.
 const SERVER_WITHIN: Duration = Duration::from_secs(60);
+/// How long to wait for one server before trying the next.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A node with a certificate starts without the server after this timeout.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(250);
@@ -58,7 +60,7 @@ impl Identity {
         let pair = match key {
             Some(pair) if usable => pair,
             _ => {
-                let pair = retried(&options, |server| bootstrap(&options, server, &ca_pem)).await?;
+                let pair = bootstrap(&options, &ca_pem).await?;
                 pair.save(&path)?;
                 pair
             }
@@ -131,10 +133,9 @@ async fn is_refused(options: &Options, ca_pem: &str, pair: &KeyPair) -> bool {
     }
 }
 
-async fn bootstrap(options: &Options, server: &str, ca_pem: &str) -> Result<KeyPair, Error> {
+async fn bootstrap(options: &Options, ca_pem: &str) -> Result<KeyPair, Error> {
     let token = options.token.as_deref().ok_or(Error::NoToken)?;
-    let client = client::with_token(server, ca_pem, token)?;
-    match obtain(&client, server, options, Purpose::Client).await {
+    match obtain_from_any(options, &|server| client::with_token(server, ca_pem, token)).await {
         Err(Error::Api { source, .. }) if matches!(&*source, kube::Error::Api(status) if status.code == 401) => {
             let id = token.split('.').next().unwrap_or_default().to_owned();
             Err(Error::TokenRefused { id })
@@ -143,15 +144,35 @@ async fn bootstrap(options: &Options, server: &str, ca_pem: &str) -> Result<KeyP
     }
 }
 
-/// Tries the API servers in turn until one responds or the timeout expires.
+/// Makes one request, and follows it at another server if the first fails.
+async fn obtain_from_any(
+    options: &Options,
+    connect: &(dyn Fn(&str) -> Result<Client, Error> + Sync),
+) -> Result<KeyPair, Error> {
+    let pending = &retried(options, |server| async move {
+        let client = connect(server)?;
+        submit(&client, server, options, Purpose::Client).await
+    })
+    .await?;
+    let poll = move || {
+        retried(options, move |server| async move {
+            let client = connect(server)?;
+            pending.poll(&client, server).await
+        })
+    };
+    pending.wait(poll).await
+}
+
+/// Tries the API servers in turn until one responds, or all were tried and the timeout has expired.
 pub(crate) async fn retried<'a, T, F: Future<Output = Result<T, Error>>>(
     options: &'a Options,
     mut attempt: impl FnMut(&'a str) -> F,
 ) -> Result<T, Error> {
     let deadline = Instant::now().plus(SERVER_WITHIN);
-    for server in options.servers.iter().cycle() {
-        match attempt(server).await {
-            Err(error) if error.is_transient() && Instant::now() < deadline => {
+    for (tried, server) in (1_usize..).zip(options.servers.iter().cycle()) {
+        let outcome = tokio::time::timeout(ATTEMPT_TIMEOUT, attempt(server)).await;
+        match outcome.unwrap_or_else(|_| Err(Error::Timeout { server: server.clone() })) {
+            Err(error) if error.is_transient() && (tried < options.servers.len() || Instant::now() < deadline) => {
                 let error = &error as &dyn std::error::Error;
                 tracing::debug!(server, error, "API server not reachable yet; retrying");
                 tokio::time::sleep(RETRY).await;
@@ -160,4 +181,68 @@ pub(crate) async fn retried<'a, T, F: Future<Output = Result<T, Error>>>(
         }
     }
     Err(Error::NoServer)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use http::{Method, Request, Response};
+    use kube::client::Body;
+    use serde_json::json;
+
+    use super::*;
+
+    /// A server that accepts a request, and then does what its name says.
+    fn fake(server: &str) -> Client {
+        let server = server.to_owned();
+        let service = tower::service_fn(move |request: Request<Body>| {
+            let (server, is_create) = (server.clone(), request.method() == Method::POST);
+            async move {
+                let status = match (server.as_str(), is_create) {
+                    ("signs", false) => json!({"certificate": "cGVt"}),
+                    ("signs", true) => return Err(io::Error::other("a second request")),
+                    ("waits", _) | (_, true) => json!({}),
+                    ("hangs", _) => std::future::pending().await,
+                    _ => return Err(io::Error::from(io::ErrorKind::ConnectionRefused)),
+                };
+                let csr =
+                    json!({"metadata": {"name": "a"}, "spec": {"request": "", "signerName": ""}, "status": status});
+                let is_list = request.uri().query().is_some_and(|query| query.contains("fieldSelector"));
+                if is_list {
+                    std::future::pending().await
+                } else {
+                    Ok(Response::new(Body::from(csr.to_string().into_bytes())))
+                }
+            }
+        });
+        Client::new(service, "default")
+    }
+
+    async fn join(servers: &[&str]) -> String {
+        let servers = servers.iter().map(ToString::to_string).collect();
+        let options = Options {
+            servers,
+            node: "n".to_owned(),
+            addresses: Vec::new(),
+            dir: PathBuf::new(),
+            token: None,
+            trust: None,
+        };
+        let obtained = obtain_from_any(&options, &|server| Ok(fake(server))).await;
+        obtained.map_or_else(|error| error.to_string(), |pair| pair.chain_pem)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_outlives_its_server() {
+        assert_eq!(join(&["exits", "signs"]).await, "pem");
+        assert_eq!(join(&["hangs", "hangs", "hangs", "signs"]).await, "pem");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_live_server_is_given_time_for_an_approval() {
+        assert_eq!(join(&["exits"]).await, "read the certificate request");
+        assert_eq!(join(&["hangs"]).await, "the API server hangs does not respond");
+        assert!(join(&["waits"]).await.starts_with("the certificate request a is still pending"));
+    }
 }

@@ -6,8 +6,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
 use kube::Client;
 use kube::api::{Api, ObjectMeta, PostParams};
-use kube::runtime::wait::{self, await_condition};
-use kube::runtime::watcher;
+use kube::runtime::wait::await_condition;
 use rcgen::{CertificateParams, DistinguishedName, DnType, SanType};
 
 use crate::error::Error;
@@ -16,6 +15,8 @@ use crate::options::Options;
 
 /// An administrator may have to approve the request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(900);
+/// The duration of one watch. A watch alone cannot tell a pending request from a dead server.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_secs(1);
 
 /// The purpose of a certificate.
@@ -44,13 +45,36 @@ impl Purpose {
     }
 }
 
-/// Creates a key, requests a certificate for it, and waits until it is signed.
+/// A request that the cluster has stored. Any of its servers can give the answer.
+pub(crate) struct Pending {
+    name: String,
+    key_pem: String,
+}
+
+/// Requests a certificate and waits until it is signed, with a client that fails over by itself.
 pub(crate) async fn obtain(
     client: &Client,
     server: &str,
     options: &Options,
     purpose: Purpose,
 ) -> Result<KeyPair, Error> {
+    let pending = &submit(client, server, options, purpose).await?;
+    let poll = || async move {
+        match pending.poll(client, server).await {
+            Err(error) if error.is_transient() => Ok(None),
+            outcome => outcome,
+        }
+    };
+    pending.wait(poll).await
+}
+
+/// Creates a key, and requests a certificate for it.
+pub(crate) async fn submit(
+    client: &Client,
+    server: &str,
+    options: &Options,
+    purpose: Purpose,
+) -> Result<Pending, Error> {
     let node = &options.node;
     let key = rcgen::KeyPair::generate()?;
     let request = params(options, purpose)?.serialize_request(&key)?.pem()?;
@@ -69,9 +93,7 @@ pub(crate) async fn obtain(
     let created = api.create(&PostParams::default(), &csr).await.map_err(ask)?;
     let name = created.metadata.name.unwrap_or_default();
     tracing::info!(node, request = name, signer = purpose.signer(), "certificate requested");
-    let chain_pem = answer(&api, server, &name).await?;
-    tracing::info!(node, request = name, "certificate received");
-    Ok(KeyPair { key_pem: key.serialize_pem(), chain_pem })
+    Ok(Pending { name, key_pem: key.serialize_pem() })
 }
 
 fn params(options: &Options, purpose: Purpose) -> Result<CertificateParams, Error> {
@@ -87,43 +109,45 @@ fn params(options: &Options, purpose: Purpose) -> Result<CertificateParams, Erro
     Ok(params)
 }
 
-async fn answer(api: &Api<CertificateSigningRequest>, server: &str, name: &str) -> Result<String, Error> {
-    let decided = |csr: Option<&CertificateSigningRequest>| {
-        csr.is_none_or(|csr| certificate(csr).is_some() || refusal(csr).is_some())
-    };
-    let watch = async {
+impl Pending {
+    /// Repeats `poll` until it returns the certificate or fails.
+    pub(crate) async fn wait<F>(&self, mut poll: impl FnMut() -> F) -> Result<KeyPair, Error>
+    where
+        F: Future<Output = Result<Option<String>, Error>>,
+    {
+        let began = tokio::time::Instant::now();
         let mut interval = tokio::time::interval(RETRY);
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        // The server may restart while an administrator decides.
-        loop {
+        while let Some(left) = ANSWER_WITHIN.checked_sub(began.elapsed()) {
             interval.tick().await;
-            match await_condition(api.clone(), name, decided).await {
-                Ok(csr) => return Ok(csr),
-                Err(wait::Error::ProbeFailed(
-                    watcher::Error::InitialListFailed(error) | watcher::Error::WatchStartFailed(error),
-                )) => {
-                    let error = Error::api(server, "watch the certificate request", error);
-                    if !error.is_transient() {
-                        return Err(error);
-                    }
-                }
-                Err(error) => tracing::debug!(%error, "watch of the certificate request ended; retrying"),
+            let Ok(polled) = tokio::time::timeout(left, poll()).await else { break };
+            if let Some(chain_pem) = polled? {
+                tracing::info!(request = self.name, "certificate received");
+                return Ok(KeyPair { key_pem: self.key_pem.clone(), chain_pem });
             }
         }
-    };
-    let waited = tokio::time::timeout(ANSWER_WITHIN, watch).await;
-    let refused = |why: String| Error::RequestRefused { name: name.to_owned(), why };
-    let csr = match waited {
-        Err(_) => return Err(Error::Unanswered { name: name.to_owned() }),
-        Ok(Err(error)) => return Err(error),
-        Ok(Ok(None)) => return Err(refused("the request was deleted".to_owned())),
-        Ok(Ok(Some(csr))) => csr,
-    };
-    match (certificate(&csr), refusal(&csr)) {
-        (_, Some(why)) => Err(refused(why)),
-        (Some(pem), None) => Ok(pem),
-        (None, None) => Err(Error::Unanswered { name: name.to_owned() }),
+        Err(Error::Unanswered { name: self.name.clone() })
     }
+
+    /// Reads the request, and watches it briefly. `None` if it is still pending.
+    pub(crate) async fn poll(&self, client: &Client, server: &str) -> Result<Option<String>, Error> {
+        let api = Api::<CertificateSigningRequest>::all(client.clone());
+        let read = api.get_opt(&self.name).await;
+        let mut csr = read.map_err(|error| Error::api(server, "read the certificate request", error))?;
+        if !is_decided(csr.as_ref()) {
+            // If the watch fails, the next read reports why.
+            let watched = tokio::time::timeout(WATCH_TIMEOUT, await_condition(api, &self.name, is_decided)).await;
+            let Ok(Ok(decided)) = watched else { return Ok(None) };
+            csr = decided;
+        }
+        let refused = |why: String| Error::RequestRefused { name: self.name.clone(), why };
+        let csr = csr.ok_or_else(|| refused("the request was deleted".to_owned()))?;
+        refusal(&csr).map_or_else(|| Ok(certificate(&csr)), |why| Err(refused(why)))
+    }
+}
+
+fn is_decided(csr: Option<&CertificateSigningRequest>) -> bool {
+    csr.is_none_or(|csr| certificate(csr).is_some() || refusal(csr).is_some())
 }
 
 fn certificate(csr: &CertificateSigningRequest) -> Option<String> {

@@ -32,14 +32,6 @@ pub(crate) fn server_dir(options: &Options) -> Option<PathBuf> {
     (!options.dns_addresses.is_empty()).then(|| dns_dir(&options.state_dir))
 }
 
-/// Ends the DNS server of the node with this state directory, if one is running.
-///
-/// # Errors
-/// Its socket is not accessible, or it cannot be signaled.
-pub fn stop_dns_server(state_dir: &Path) -> std::io::Result<()> {
-    skep_dns::stop(&dns_dir(state_dir))
-}
-
 /// Adds the server's addresses to the node, and returns the fallback socket at the first. Without
 /// addresses, ends the server of an earlier daemon.
 ///
@@ -50,7 +42,7 @@ pub(crate) async fn reserve(options: &Options) -> Result<Option<OwnedFd>> {
         add_loopback_address(*address).await.with_context(|| format!("add the cluster DNS address {address}"))?;
     }
     let Some(first) = options.dns_addresses.first() else {
-        stop_dns_server(&options.state_dir).context("stop the DNS server of an earlier daemon")?;
+        skep_dns::stop(&dns_dir(&options.state_dir)).context("stop the DNS server of an earlier daemon")?;
         return Ok(None);
     };
     let socket = skep_dns::reserve(*first).with_context(|| format!("use port {} of {first}", skep_dns::PORT))?;

@@ -64,7 +64,6 @@ mod traffic;
 mod watches;
 
 pub use addon::{AddonOptions, NETWORK_READY_REASON, remove_addon, run_addon};
-pub use dns::stop_dns_server;
 pub use node::NodeNetwork;
 pub use options::{Options, StubDomain};
 pub use proxy::{

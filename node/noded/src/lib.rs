@@ -54,7 +54,7 @@ pub use skep_kubelet::{
 pub use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation, wireguard_ports};
 pub use skep_network::{
     Handover, NETWORK_READY_REASON, PROXY_CONDITION, ProxyOptions, ProxyState, SERVING_LABEL, SWITCH_LABEL, Serve,
-    StubDomain, dns_server_main, is_dns_server, remove_wait_device, report_ready, stand_by, stop_dns_server,
+    StubDomain, dns_server_main, is_dns_server, remove_wait_device, report_ready, stand_by,
 };
 
 /// Checks whether this host can run a node. Changes nothing.
@@ -235,14 +235,6 @@ async fn serve(
 /// The directory of the ingress proxy.
 fn proxy_dir(state_dir: &Path) -> PathBuf {
     state_dir.join("proxy")
-}
-
-/// Ends the node's ingress proxy, if one runs, after its requests in progress.
-///
-/// # Errors
-/// Its directory cannot be read.
-pub fn stop_ingress_proxy(state_dir: &Path) -> std::io::Result<()> {
-    skep_ingress::stop_proxy(&proxy_dir(state_dir))
 }
 
 /// The directory of local volumes.

@@ -19,12 +19,11 @@ use super::remote::{Binary, Host, Installed, Remote};
 use crate::health::check_api;
 use crate::host::machine::{client, in_time, readiness};
 use crate::host::plan::Plan;
-use crate::host::{BINARY, FIRST_RELEASE, OWN_BINARY, admin_kubeconfig, drain, output, version};
+use crate::host::{BINARY, OWN_BINARY, admin_kubeconfig, drain, output, version};
 use crate::settings::{block_on, duration};
 
 /// How many machines are probed at the same time.
 const PROBES: usize = 16;
-const RENEW: &str = "restart --renew-certificate";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The flags that need `--cluster`.
@@ -128,6 +127,7 @@ impl Upgrade<'_> {
             let Installed { architecture, version, .. } = &installed;
             let new = binaries.get(architecture.as_str());
             let new = new.with_context(|| format!("{host} needs a --binary for {architecture}"))?;
+            super::check_version(version).with_context(|| host.to_string())?;
             ensure!(*version <= self.remote.version, "{host} runs {version}: run this command with that version");
             if let Some(node) = host.node.as_ref().filter(|_| self.args.drain && installed.digest != new.digest) {
                 drain::check(client.clone(), node).await?;
@@ -192,16 +192,6 @@ impl Upgrade<'_> {
                 self.remote.skep(host, new, false, &format!("upgrade --yes --force --binary={BINARY}")).await
             });
         }
-        plan.add_async("renew the nodes' certificates, if the old version needs others", async move {
-            for Target { host, new, .. } in targets.iter().filter(|target| target.host.node.is_some()) {
-                if self.remote.probe(host).await?.version < FIRST_RELEASE
-                    && self.remote.skep(host, new, false, RENEW).await.is_err()
-                {
-                    say(&format!("warning: if `kubectl logs` fails for {host}, run the new `skep {RENEW}` there"));
-                }
-            }
-            Ok(())
-        });
         plan
     }
 

@@ -6,6 +6,8 @@ use std::fmt;
 use skep_registry::{Errors, FieldError, Path};
 
 const PREFIX: &str = "pod-security.kubernetes.io/";
+const INVALID_LEVEL: &str = "must be one of privileged, baseline, restricted";
+const INVALID_VERSION: &str = "must be \"latest\" or \"v1.x\"";
 
 /// The levels, from the least to the most restrictive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,14 +100,52 @@ pub struct Policy {
     pub warn: LevelVersion,
 }
 
+impl Default for Policy {
+    fn default() -> Self {
+        Self { enforce: LevelVersion::ANYTHING, audit: LevelVersion::ANYTHING, warn: LevelVersion::ANYTHING }
+    }
+}
+
 impl Policy {
-    /// Reads a namespace's labels. There is always a policy: if a label is malformed, the
-    /// restricted level is enforced without warnings.
+    /// Reads the `defaults` of a PodSecurityConfiguration.
+    ///
+    /// # Errors
+    /// A field is unknown, or has an invalid value.
+    pub fn of_defaults(fields: &BTreeMap<String, String>) -> Result<Self, String> {
+        let mut policy = Self::default();
+        for (field, text) in fields.iter().filter(|(_, text)| !text.is_empty()) {
+            let invalid = |why: &str| format!("defaults.{field}: {why}");
+            let versioned = field.strip_suffix("-version");
+            let mode = match versioned.unwrap_or(field) {
+                "enforce" => &mut policy.enforce,
+                "audit" => &mut policy.audit,
+                "warn" => &mut policy.warn,
+                _ => return Err(invalid("unknown field: expected enforce, audit or warn, optionally with -version")),
+            };
+            if versioned.is_some() {
+                mode.version = Version::parse(text).ok_or_else(|| invalid(INVALID_VERSION))?;
+            } else {
+                mode.level = Level::parse(text).ok_or_else(|| invalid(INVALID_LEVEL))?;
+            }
+        }
+        Ok(policy)
+    }
+
+    /// The modes that `labels` set and that restrict pods, such as `enforce=baseline:latest`.
     #[must_use]
-    pub fn of_labels(labels: &BTreeMap<String, String>) -> (Self, Vec<FieldError>) {
-        let mut errors = Errors::new();
-        let mut policy =
-            Self { enforce: LevelVersion::ANYTHING, audit: LevelVersion::ANYTHING, warn: LevelVersion::ANYTHING };
+    pub fn labeled_modes(&self, labels: &BTreeMap<String, String>) -> Vec<String> {
+        let is_set =
+            |name: &str| ["", "-version"].iter().any(|end| labels.contains_key(&format!("{PREFIX}{name}{end}")));
+        let modes = [("enforce", self.enforce), ("audit", self.audit), ("warn", self.warn)].into_iter();
+        let modes = modes.filter(|(name, mode)| mode.level != Level::Privileged && is_set(name));
+        modes.map(|(name, mode)| format!("{name}={mode}")).collect()
+    }
+
+    /// Overrides these defaults with a namespace's labels. There is always a policy: if a label is
+    /// malformed, the restricted level is enforced without warnings.
+    #[must_use]
+    pub fn with_labels(self, labels: &BTreeMap<String, String>) -> (Self, Vec<FieldError>) {
+        let (mut policy, mut errors) = (self, Errors::new());
         let enforced = read(labels, "enforce", Level::Restricted, &mut policy.enforce, &mut errors);
         read(labels, "audit", Level::Privileged, &mut policy.audit, &mut errors);
         read(labels, "warn", Level::Privileged, &mut policy.warn, &mut errors);
@@ -140,7 +180,7 @@ fn read(
     if let Some(text) = labels.get(&key) {
         let level = Level::parse(text);
         if level.is_none() {
-            errors.invalid(&path.key(&key), text.as_str(), "must be one of privileged, baseline, restricted");
+            errors.invalid(&path.key(&key), text.as_str(), INVALID_LEVEL);
         }
         known = level.is_some();
         into.level = level.unwrap_or(otherwise);
@@ -149,7 +189,7 @@ fn read(
     if let Some(text) = labels.get(&key) {
         let version = Version::parse(text);
         if version.is_none() {
-            errors.invalid(&path.key(&key), text.as_str(), "must be \"latest\" or \"v1.x\"");
+            errors.invalid(&path.key(&key), text.as_str(), INVALID_VERSION);
         }
         into.version = version.unwrap_or(Version::Latest);
     }

@@ -203,7 +203,7 @@ fn checks_begin_with_upstreams_versions() {
 fn policy_follows_labels() {
     let policy = |labels: &[(&str, &str)]| {
         let labels = labels.iter().map(|(k, v)| (format!("pod-security.kubernetes.io/{k}"), (*v).to_owned())).collect();
-        let (policy, errors) = Policy::of_labels(&labels);
+        let (policy, errors) = Policy::default().with_labels(&labels);
         let problems: Vec<String> = errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect();
         (format!("{} {} {}", policy.enforce, policy.audit, policy.warn), problems.join("; "))
     };

@@ -21,6 +21,7 @@ const UNCHANGING: [&str; 8] = ["exec", "attach", "binding", "eviction", "log", "
 
 /// Audit annotations with upstream's keys.
 const ENFORCED: &str = "pod-security.kubernetes.io/enforce-policy";
+const EXEMPT: &str = "pod-security.kubernetes.io/exempt";
 const VIOLATIONS: &str = "pod-security.kubernetes.io/audit-violations";
 
 pub(super) fn check(
@@ -39,6 +40,7 @@ pub(super) fn check(
         _ => {
             if attributes.request.subresource.is_empty()
                 && let Some((meta, spec)) = template(object)
+                && !is_exempt(admission, attributes, spec)
             {
                 check_template(admission, attributes, meta, spec);
             }
@@ -52,16 +54,42 @@ fn policy(admission: &Admission, attributes: &Attributes<'_>) -> Policy {
     let namespace = attributes.target.namespace.as_deref().unwrap_or_default();
     let found = admission.namespaces.as_ref().and_then(|served| admission.storage.cache.get(served, namespace));
     let labels = found.iter().flat_map(|namespace| namespace.selectable.labels.iter());
-    Policy::of_labels(&labels.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()).0
+    admission
+        .pod_security
+        .defaults
+        .with_labels(&labels.map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
+        .0
+}
+
+/// Whether the request is exempt. If so, the audit log gets the reason.
+fn is_exempt(admission: &Admission, attributes: &Attributes<'_>, spec: &PodSpec) -> bool {
+    let exemptions = &admission.pod_security.exemptions;
+    let reason = if exemptions.namespaces.contains(attributes.target.namespace.as_deref().unwrap_or_default()) {
+        "namespace"
+    } else if exemptions.usernames.contains(&attributes.request.user.name) {
+        "user"
+    } else if has_exempt_runtime(admission, spec) {
+        "runtimeClass"
+    } else {
+        return false;
+    };
+    attributes.request.annotations.add(EXEMPT, reason);
+    true
+}
+
+fn has_exempt_runtime(admission: &Admission, spec: &PodSpec) -> bool {
+    spec.runtime_class_name
+        .as_ref()
+        .is_some_and(|name| admission.pod_security.exemptions.runtime_classes.contains(name))
 }
 
 fn check_pod(admission: &Admission, attributes: &Attributes<'_>, pod: &Pod) -> Result<(), ApiError> {
+    let Some(spec) = pod.spec.as_ref().filter(|spec| !is_exempt(admission, attributes, spec)) else { return Ok(()) };
     let policy = policy(admission, attributes);
     let old = attributes.old.and_then(|old| typed_ref::<Pod>(old));
     if policy.is_privileged() || old.is_some_and(|old| !podsecurity::is_significant(pod, old)) {
         return Ok(());
     }
-    let Some(spec) = &pod.spec else { return Ok(()) };
     attributes.request.annotations.add(ENFORCED, policy.enforce.to_string());
     audit(attributes, policy.audit, Some(&pod.metadata), spec);
     let violations = evaluate(policy.enforce, Some(&pod.metadata), spec);
@@ -132,20 +160,35 @@ fn check_namespace(admission: &Admission, attributes: &Attributes<'_>, object: &
         return Ok(());
     };
     let none = BTreeMap::new();
-    let (policy, errors) = Policy::of_labels(namespace.metadata.labels.as_ref().unwrap_or(&none));
-    let invalid = || ApiError::invalid("Namespace", "", &attributes.target.name, &errors);
+    let (config, name) = (&admission.pod_security, &attributes.target.name);
+    let labels = namespace.metadata.labels.as_ref().unwrap_or(&none);
+    let (policy, errors) = config.defaults.with_labels(labels);
+    let is_exempt = config.exemptions.namespaces.contains(name);
+    let warn_if_ignored = || {
+        if is_exempt && !policy.is_privileged() && policy != config.defaults {
+            let modes = policy.labeled_modes(labels).join(", ");
+            let text =
+                format!("namespace \"{name}\" is exempt from Pod Security, and the policy ({modes}) will be ignored");
+            attributes.request.warnings.add(text);
+        }
+    };
+    let invalid = || ApiError::invalid("Namespace", "", name, &errors);
     let old = attributes.old.and_then(|old| typed_ref::<Namespace>(old));
     let Some(old) = old.filter(|_| attributes.operation == Operation::Update) else {
-        return if errors.is_empty() { Ok(()) } else { Err(invalid()) };
+        return errors.is_empty().then(warn_if_ignored).ok_or_else(invalid);
     };
-    let (was, old_errors) = Policy::of_labels(old.metadata.labels.as_ref().unwrap_or(&none));
+    let (was, old_errors) = config.defaults.with_labels(old.metadata.labels.as_ref().unwrap_or(&none));
     if !errors.is_empty() && errors != old_errors {
         return Err(invalid());
     }
     let (new, old) = (policy.enforce, was.enforce);
     let relaxed = new.version == old.version && new.level <= old.level;
     if new.level != Level::Privileged && !relaxed {
-        warn_of_pods(admission, attributes, new);
+        if is_exempt {
+            warn_if_ignored();
+        } else {
+            warn_of_pods(admission, attributes, new);
+        }
     }
     Ok(())
 }
@@ -156,7 +199,7 @@ fn warn_of_pods(admission: &Admission, attributes: &Attributes<'_>, level: Level
     let pods = admission.storage.cache.list(served, &format!("{namespace}/")).items;
     let mut found: BTreeMap<String, (String, usize)> = BTreeMap::new();
     for pod in pods.iter().take(PODS_MAX).filter_map(|pod| skep_codec::from_slice::<Pod>(pod.bytes()).ok()) {
-        let Some(spec) = &pod.spec else { continue };
+        let Some(spec) = pod.spec.as_ref().filter(|spec| !has_exempt_runtime(admission, spec)) else { continue };
         let reasons = podsecurity::reasons(&evaluate(level, Some(&pod.metadata), spec));
         if !reasons.is_empty() {
             // Pods are sorted by name.

@@ -1,19 +1,18 @@
-//! An IPAddress can be missing, since clients can delete it, and clusters of older versions have
-//! none. Any update of the Service adds it. This module makes such updates.
+//! An IPAddress can be missing, since clients can delete it. Any update of the Service adds it.
+//! This module makes such updates.
 
 use std::sync::Arc;
 
 use futures::StreamExt;
-use skep_registry::{CLUSTER_IPS, Registry};
-use skep_store::{Op, Txn};
+use skep_registry::Registry;
 use tokio_util::sync::CancellationToken;
 
+use crate::cache::Cache;
 use crate::cache::address::{served, service_of};
-use crate::cache::{CLAIMS_PREFIX, Cache};
 use crate::object::watch_event::EventKind;
-use crate::object::{self, Cached, Served};
+use crate::object::{Cached, Served};
 use crate::response::status::ApiError;
-use crate::storage::{Target, store_error};
+use crate::storage::Target;
 use crate::write::{self, Part, WriteOptions, Writer};
 
 /// Concurrent updates of Services. They share the store's syncs.
@@ -31,12 +30,7 @@ pub(crate) async fn restore_all(writer: &Writer, registry: &Registry) -> Result<
     tracing::info!(services = incomplete.len(), "creating missing IPAddresses");
     let writes = incomplete.into_iter().map(|service| restore(writer, service));
     let done: Vec<_> = futures::stream::iter(writes).buffer_unordered(WRITES_MAX).collect().await;
-    done.into_iter().collect::<Result<(), ApiError>>()?;
-    // Older versions had other claims.
-    let former = format!("{CLAIMS_PREFIX}{CLUSTER_IPS}/");
-    let end = Some(object::prefix_end(&former));
-    let txn = Txn { success: vec![Op::Delete { start: former.into(), end }], ..Txn::default() };
-    writer.storage.store.txn(txn).await.map(|_| ()).map_err(|error| store_error(&error))
+    done.into_iter().collect()
 }
 
 /// Whether a Service has an address without an IPAddress.

@@ -125,7 +125,8 @@ mod tests {
             Arc::new(Storage { store: store.clone().into(), overrides: Vec::new(), cache, ranges, converter });
         let reviewers = (Policies::default(), Webhooks::default(), extensions);
         let admission =
-            Admission::new(Arc::clone(&storage), Default::default(), reviewers, &registry, &crate::Options::new());
+            Admission::new(Arc::clone(&storage), Default::default(), reviewers, &registry, &crate::Options::new())
+                .unwrap();
         let writer =
             Arc::new(Writer { storage, admission, pacing: Default::default(), precedence: Default::default() });
         let events = Served::find(&registry, "", "v1", "events").unwrap();

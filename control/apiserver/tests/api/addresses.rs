@@ -61,7 +61,6 @@ async fn a_further_range_is_used_until_it_is_deleted() {
     assert_eq!(server.json("POST", SERVICES, &service("b", &"203.0.113.11".into())).await.0, 422);
 }
 
-/// Clusters of older versions have Services without these objects.
 #[tokio::test]
 async fn a_start_restores_missing_addresses() {
     let server = Server::start().await;

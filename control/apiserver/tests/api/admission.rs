@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::{Server, extend};
+use crate::harness::{Server, extend, options};
 
 const JSON: &str = "application/json";
 const MERGE: &str = "application/merge-patch+json";
@@ -162,6 +162,45 @@ async fn pods_tolerate_failing_nodes_for_a_while_and_nodes_begin_tainted() {
     assert_eq!(tolerations[1]["tolerationSeconds"], 300);
     let node = server.create("/api/v1/nodes", &json!({"metadata": {"name": "n"}})).await;
     assert_eq!(node["spec"]["taints"], json!([{"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}]));
+}
+
+#[tokio::test]
+async fn pod_security_has_defaults_and_exemptions() {
+    let mut options = options(&["ServiceAccount"]);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, include_str!("../../../../deploy/examples/config/admission/pod-security.yaml")).unwrap();
+    options.access.admission_config = Some(file.path().to_owned());
+    let server = Server::start_with(options).await;
+    let host_pid = |name: &str| pod(name, json!({"hostPID": true}));
+    let message = refusal(&server, PODS, host_pid("a")).await;
+    assert!(message.contains("violates PodSecurity \"baseline:latest\""), "{message}");
+
+    server.create("/api/v1/namespaces/kube-system/pods", &host_pid("namespace")).await;
+    let class = json!({"metadata": {"name": "kata"}, "handler": "kata"});
+    server.create("/apis/node.k8s.io/v1/runtimeclasses", &class).await;
+    server.create(PODS, &pod("class", json!({"hostPID": true, "runtimeClassName": "kata"}))).await;
+    let user = [("content-type", JSON), ("impersonate-user", "break-glass"), ("impersonate-group", "system:masters")];
+    assert_eq!(server.raw("POST", PODS, &user, &host_pid("user").to_string()).await.0, 201);
+    let template = json!({"metadata": {"name": "t"}, "template": host_pid("t")});
+    for (namespace, expected) in [("default", 1), ("kube-system", 0)] {
+        let path = format!("/api/v1/namespaces/{namespace}/podtemplates");
+        let (code, warnings) = server.warnings("POST", &path, JSON, &template).await;
+        assert_eq!((code, warnings.len()), (201, expected), "{warnings:?}");
+    }
+
+    let enforce = async |namespace: &str, level: &str| {
+        let labels = json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": level}}});
+        server.warnings("PATCH", &format!("/api/v1/namespaces/{namespace}"), MERGE, &labels).await.1
+    };
+    assert_eq!(
+        enforce("kube-system", "restricted").await,
+        [
+            "namespace \"kube-system\" is exempt from Pod Security, and the policy (enforce=restricted:latest) will be ignored"
+        ]
+    );
+    enforce("default", "privileged").await;
+    server.create(PODS, &host_pid("label")).await;
+    assert_eq!(enforce("default", "baseline").await[1..], ["label (and 1 other pod): host namespaces"]);
 }
 
 #[tokio::test]

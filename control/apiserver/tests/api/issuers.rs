@@ -262,6 +262,10 @@ async fn webhooks_authorize_in_their_order() {
     assert!(refused.message.ends_with("in the namespace \"default\": banned here"), "{}", refused.message);
     let failed = refusal(list("broken", &[]).await);
     assert_eq!((failed.code, failed.message.as_str()), (500, "Internal error occurred: webhook \"last\" failed"));
+    let request = http::Request::get("/version").header("impersonate-user", "jane").body(Vec::new()).unwrap();
+    let failed = refusal(server.api.client("broken", &[]).request_text(request).await);
+    assert_eq!(failed.code, 403);
+    assert!(failed.message.ends_with("at the cluster scope: webhook \"last\" failed"), "{}", failed.message);
     assert_eq!(refusal(list("jane", &["system:serviceaccounts"]).await).code, 403, "the condition leaves it out");
 
     for (user, expected) in [

@@ -7,8 +7,6 @@
 mod connections;
 
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::path::Path;
-use std::{fs, io};
 
 use skep_abi::{
     ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CONNECTIONS, CONNTRACK, CT_COUNTS, CT_INDEX, DOMAINS, EGRESS, INHERITED,
@@ -24,6 +22,9 @@ use crate::loader::layout::create_map;
 use crate::loader::load::Programs;
 use crate::loader::options::Sizes;
 use crate::loader::pin::{Pins, difference, is_fixed};
+
+/// The first layout of Skep 0.2.
+const ABI_VERSION_MIN: u32 = 12;
 
 /// Maps that are kept, and the consequence if one cannot be.
 const KEPT: [(MapSpec, &str); 17] = [
@@ -75,7 +76,9 @@ impl Migration {
         // An earlier daemon ended before its new maps were complete, so programs still use the old
         // ones.
         pins.restore_former()?;
-        rename_pins(pins)?;
+        if let Some(found) = pinned_version(pins)?.filter(|found| *found < ABI_VERSION_MIN) {
+            return Err(Error::TooOld { found });
+        }
         let keeps_table = has_table(pins, sizes);
         if pins.links()?.is_empty() || (keeps_table && !is_outdated(pins)?) {
             return Ok(None);
@@ -148,26 +151,6 @@ impl Migration {
             }
         }
         Ok(())
-    }
-}
-
-/// Renames pins that earlier versions named differently.
-fn rename_pins(pins: &Pins) -> Result<(), Error> {
-    rename(&pins.map(&SVC_STATS).with_file_name("FIGURES"), &pins.map(&SVC_STATS))?;
-    for name in pins.links()? {
-        if let Some(ifindex) = name.strip_prefix("edge_") {
-            rename(&pins.link(&name), &pins.link(&format!("xdp_{ifindex}")))?;
-        }
-    }
-    Ok(())
-}
-
-fn rename(from: &Path, to: &Path) -> Result<(), Error> {
-    match fs::rename(from, to) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(error).context(|| format!("rename {}", from.display()))
-        }
-        _ => Ok(()),
     }
 }
 

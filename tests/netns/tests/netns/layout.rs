@@ -8,9 +8,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use skep_abi::{CONFIG, Config};
 use skep_bpf::Inspector;
 use skep_netmodel::{Change, PolicyState, Protocol, ServiceSpec};
-use skep_netns::{NODE, World, ask_udp, call_tcp, cluster_ip, node_port, service};
+use skep_netns::{NODE, World, ask_udp, call_tcp, cluster_ip, node_port, service, write_element};
 use skep_testkit::Netns;
 
 const VIP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 10), 80);
@@ -68,6 +69,15 @@ fn a_pinned_map_of_another_layout_is_not_read() {
     let error = Inspector::open(world.pin_dir()).unwrap_err().to_string();
     let why = "has value size 48, this version needs 40: another version of the daemon manages the node";
     assert!(error.ends_with(why), "{error}");
+}
+
+#[test]
+fn maps_from_before_the_first_release_are_refused() {
+    let mut world = World::new(0);
+    world.datapath = None;
+    write_element(world.pin_dir(), &CONFIG, &0_u32, &Config { abi: 6, ..Config::default() }).unwrap();
+    let error = format!("{:#}", world.open().unwrap_err());
+    assert!(error.contains("ABI version 6, from before Skep 0.2"), "{error}");
 }
 
 #[test]

@@ -8,8 +8,8 @@ use skep_bpf::Xdp;
 use skep_cni::Uplink;
 use skep_netmodel::{Backend, Protocol, RoutingMode};
 use skep_netns::{
-    Cluster, INTERFACE, Member, Offload, POD_PORT, Setup, ask, backend, call_at, datagrams_at, moved, node_port,
-    service, set_offload, there_and_back, xdp_pass_all,
+    Cluster, INTERFACE, Offload, POD_PORT, Setup, ask, backend, call_at, datagrams_at, moved, node_port, service,
+    set_offload, there_and_back, xdp_pass_all,
 };
 use skep_testkit::packet::{Ends, Packets};
 
@@ -152,27 +152,6 @@ fn flows_survive_a_change_of_xdp_mode() {
         there_and_back(&mut stream, 100_000);
         assert_eq!(ask(&socket).unwrap().0, cluster.pod(1, 0).name);
     }
-}
-
-/// Version 6 of the tables had other names for a map and for the bpf link of the XDP program.
-#[test]
-fn pins_with_former_names_are_adopted() {
-    let mut cluster = cluster();
-    let node = &mut cluster.nodes[0];
-    let id = |node: &Member| {
-        let maps = node.datapath().inspect().maps().unwrap();
-        maps.iter().find(|map| map.name == "SVC_STATS").unwrap().id
-    };
-    let before = id(node);
-    node.kill();
-    let (maps, links) = (node.pin_dir().join("maps"), node.pin_dir().join("links"));
-    std::fs::rename(maps.join("SVC_STATS"), maps.join("FIGURES")).unwrap();
-    let names = std::fs::read_dir(&links).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let link = names.into_iter().find(|name| name.starts_with("xdp_")).unwrap();
-    std::fs::rename(links.join(&link), links.join(link.replace("xdp_", "edge_"))).unwrap();
-    node.revive_with(|options| options.xdp = Xdp::Native).unwrap();
-    assert_eq!(id(node), before);
-    assert!(links.join(link).exists());
 }
 
 #[test]

@@ -49,11 +49,11 @@ async fn resource(server: &Inner, info: &RequestInfo, call: &mut Call) -> Result
 }
 
 /// Refuses an action that the user may not perform.
-pub(super) async fn authorize(server: &Inner, user: &UserInfo, action: &Action<'_>) -> Result<(), ApiError> {
+async fn authorize(server: &Inner, user: &UserInfo, action: &Action<'_>) -> Result<(), ApiError> {
     decide(server, user, action).await?.check(user, action)
 }
 
-async fn decide(server: &Inner, user: &UserInfo, action: &Action<'_>) -> Result<Decision, ApiError> {
+pub(super) async fn decide(server: &Inner, user: &UserInfo, action: &Action<'_>) -> Result<Decision, ApiError> {
     server.authorizers.authorize(&server.writer.storage, user, action).await
 }
 

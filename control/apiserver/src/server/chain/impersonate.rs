@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::authorize::authorize;
+use super::authorize::decide;
 use super::{Answer, Next};
 use crate::authn::{Impersonation, LEGACY};
-use crate::authz::Action;
+use crate::authz::{Action, Decision};
 use crate::request::info::Path;
 use crate::request::{Call, UserInfo};
 use crate::response::status::ApiError;
@@ -45,7 +45,12 @@ async fn allowing_verb(server: &Inner, call: &mut Call, other: &Impersonation) -
 
 async fn authorize_all(server: &Inner, user: &UserInfo, actions: Vec<Action<'_>>) -> Result<(), ApiError> {
     for action in actions {
-        authorize(server, user, &action).await?;
+        // Unlike its other checks, upstream answers with 403 here if an authorizer fails.
+        let decision = match decide(server, user, &action).await? {
+            Decision::Failed { error, .. } => Decision::Denied(error),
+            decision => decision,
+        };
+        decision.check(user, &action)?;
     }
     Ok(())
 }

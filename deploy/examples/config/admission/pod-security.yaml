@@ -1,0 +1,12 @@
+apiVersion: apiserver.config.k8s.io/v1
+kind: AdmissionConfiguration
+plugins:
+- name: PodSecurity
+  configuration:
+    apiVersion: pod-security.admission.config.k8s.io/v1
+    kind: PodSecurityConfiguration
+    defaults: {enforce: baseline, warn: baseline}
+    exemptions:
+      namespaces: [kube-system]
+      runtimeClasses: [kata]
+      usernames: [break-glass]
