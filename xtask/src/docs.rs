@@ -14,8 +14,8 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use crate::build::{self, Profile};
-use crate::{bench, paths};
 use crate::shell::read;
+use crate::{bench, paths};
 
 /// Everything after this line in a chapter is generated.
 const MARK: &str = "<!-- `./x docs` writes the rest of this file. -->\n";

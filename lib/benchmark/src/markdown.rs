@@ -42,7 +42,8 @@ pub fn markdown(results: &Results) -> String {
     for rows in &groups {
         let cell = |name: &&str| rows.iter().find(|row| row.subject == *name).map(|row| scaled(median(row), row.unit));
         let medians = subjects.iter().map(|name| cell(name).unwrap_or_default()).collect::<Vec<_>>().join(" | ");
-        let own: Settings = rows[0].settings.clone().into_iter().filter(|(name, _)| !common.contains_key(name)).collect();
+        let own: Settings =
+            rows[0].settings.clone().into_iter().filter(|(name, _)| !common.contains_key(name)).collect();
         let [.., ratio] = contest(results, rows, &noise).map(|contest| contest.cells).unwrap_or_default();
         let samples = rows.iter().map(|row| row.samples.len()).min().unwrap_or_default();
         text += &format!("| `{}` | {} | {medians} | {ratio} | {samples} |\n", rows[0].metric, describe(&own));

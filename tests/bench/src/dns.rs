@@ -131,11 +131,11 @@ fn measure(cluster: &Cluster, servers: &[SocketAddr], outstanding: u16) -> Resul
     args.extend(servers.iter().map(|server| format!("--server={server}")));
     cluster.kubectl(&args.iter().map(String::as_str).collect::<Vec<_>>())?;
     wait_until("the client pod", WITHIN, || {
-ensure!(!stopping(), "interrupted");
+        ensure!(!stopping(), "interrupted");
         let phase = cluster.kubectl(&["get", "pod", &name, "-o", "jsonpath={.status.phase}"])?;
         ensure!(phase != "Failed", "the pod failed: {}", cluster.kubectl(&["logs", &name])?);
-Ok(phase == "Succeeded")
-})?;
-let text = cluster.kubectl(&["logs", &name])?;
+        Ok(phase == "Succeeded")
+    })?;
+    let text = cluster.kubectl(&["logs", &name])?;
     serde_json::from_str(text.trim()).with_context(|| format!("parse {text}"))
 }

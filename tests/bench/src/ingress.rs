@@ -100,7 +100,7 @@ fn compare(skep: &Path, flags: &Flags, results: &mut Results) -> Result<()> {
         all.push(proxies::nginx(&lab, backend.plain, routes)?);
         all.push(proxies::haproxy(&lab, backend.plain, routes)?);
     }
-let takes_part = |(case, proxy): &(Case, &Proxy)| (*case == Case::Routes) == (proxy.routes == ROUTES);
+    let takes_part = |(case, proxy): &(Case, &Proxy)| (*case == Case::Routes) == (proxy.routes == ROUTES);
     let pairs = flags.cases.iter().flat_map(|case| all.iter().map(|proxy| (*case, proxy)));
     let pairs: Vec<_> = pairs.filter(takes_part).collect();
     eprintln!("alternating between the proxies: {} s", (pairs.len() * (flags.rounds + 1)) as u64 * flags.seconds);
@@ -117,7 +117,7 @@ let takes_part = |(case, proxy): &(Case, &Proxy)| (*case == Case::Routes) == (pr
     world.rows.sort_by_key(|row| {
         pairs.iter().position(|(case, proxy)| row.is_at(&case.settings()) && row.subject == proxy.name)
     });
-results.add(world);
+    results.add(world);
     Ok(())
 }
 
@@ -130,7 +130,7 @@ fn measure(lab: &Lab, case: Case, proxy: &Proxy, seconds: u64) -> Result<[(&'sta
         Case::Large => load::wrk(lab, proxy, "large", 16, seconds),
         _ => load::wrk(lab, proxy, "small", 64, seconds),
     })?;
-let cpu_us = (proxy.cpu()? - before).as_secs_f64() * 1e6;
+    let cpu_us = (proxy.cpu()? - before).as_secs_f64() * 1e6;
     Ok([
         ("requests", Unit::PerSecond, load.requests / load.duration_us * 1e6),
         ("request_p99", Unit::Microseconds, load.p99_us),

@@ -10,8 +10,8 @@ use http::Method;
 use serde_json::json;
 use skep_benchmark::{Results, Row, Unit};
 
-use crate::objects::{config_maps, pods};
 use crate::load;
+use crate::objects::{config_maps, pods};
 use crate::scheduler::running;
 use crate::server::{Measured as _, Server};
 
@@ -60,7 +60,9 @@ pub(crate) async fn run(skep: &Path, profiles: &Path, results: &mut Results) -> 
             let total = text.lines().rev().find_map(|line| line.strip_prefix("totals:")).context("no totals")?;
             counts.push(total.trim().parse::<f64>()? / ROUND_LEN as f64);
         }
-        results.rows.push(Row::new("skep", &format!("{verb}_instructions"), Unit::Count, counts).with("resource", subject));
+        results
+            .rows
+            .push(Row::new("skep", &format!("{verb}_instructions"), Unit::Count, counts).with("resource", subject));
     }
     control(&server, &["instrumentation", "off"])
 }

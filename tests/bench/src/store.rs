@@ -64,7 +64,8 @@ pub(crate) async fn run(skep: &Path, etcd: &Path, results: &mut Results) -> Resu
             measure(cluster, clients, world).await.with_context(|| cluster.describe())?;
             tokio::time::sleep(PAUSE).await;
         }
-        for turn in Turns::new(subjects.len(), ROUNDS, results.seed).filter(|turn| members > 1 && turn.round.is_some()) {
+        for turn in Turns::new(subjects.len(), ROUNDS, results.seed).filter(|turn| members > 1 && turn.round.is_some())
+        {
             let (cluster, clients) = &mut subjects[turn.subject];
             let time = fail_over(cluster, clients).await.with_context(|| cluster.describe())?;
             world.add(cluster.name(), "failover_time", Unit::Seconds, time.as_secs_f64());

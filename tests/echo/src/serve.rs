@@ -83,9 +83,7 @@ async fn serve_http(listener: TcpListener, args: Arc<Args>) {
         let args = Arc::clone(&args);
         tokio::spawn(async move {
             let args = &args;
-            let service = service_fn(|request| async move {
-                Ok::<_, Infallible>(answer(args, client, &request))
-            });
+            let service = service_fn(|request| async move { Ok::<_, Infallible>(answer(args, client, &request)) });
             // A client that disconnects mid-request is not an error.
             let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
         });

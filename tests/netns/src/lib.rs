@@ -28,8 +28,7 @@ pub use churn::{Churn, Churned};
 pub use client::{ask, call, call_at, call_from, call_often, datagrams, datagrams_at, there_and_back};
 pub use crafted::Crafted;
 pub use plant::{
-    delete_element, detach, drop_all, forget_flows, let_all_connect, rewriter, write_element,
-    xdp_pass_all,
+    delete_element, detach, drop_all, forget_flows, let_all_connect, rewriter, write_element, xdp_pass_all,
 };
 pub use probe::{Try, try_all};
 pub use service::{backend, cluster_ip, node_port, service};

@@ -174,7 +174,6 @@ pub fn let_all_connect(cgroup: &Path) -> io::Result<OwnedFd> {
     attach_idle(cgroup, CGROUP_SOCK_ADDR, CONNECT4)
 }
 
-
 /// Attaches a program of a type that does nothing.
 fn attach_idle(cgroup: &Path, kind: u64, hook: u64) -> io::Result<OwnedFd> {
     /// `r0 = 1; exit`

@@ -30,7 +30,13 @@ pub(super) static BENCHMARKS: [Benchmark; 10] = [
     },
     Benchmark { name: "chart", title: "An existing cluster", flags: "--services 2000 --rounds 4", ..PLAIN },
     Benchmark { name: "balancing", title: "A dead node", peer: Some("kube-proxy"), has_pods: true, ..PLAIN },
-    Benchmark { name: "dns", title: "DNS", has_pods: true, tools: &[("dnsmasq", "dnsmasq-base"), ("unbound", "unbound")], ..PLAIN },
+    Benchmark {
+        name: "dns",
+        title: "DNS",
+        has_pods: true,
+        tools: &[("dnsmasq", "dnsmasq-base"), ("unbound", "unbound")],
+        ..PLAIN
+    },
     Benchmark {
         name: "ingress",
         title: "The ingress proxy",

@@ -117,7 +117,8 @@ fn headlines(benchmark: &Benchmark, run: &Results) -> String {
 fn replaced(path: PathBuf, text: &str) -> Result<(PathBuf, String)> {
     let old = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
     let parts = old.split_once(START).zip(old.split_once(END));
-    let ((before, _), (_, after)) = parts.with_context(|| format!("{} needs the lines\n{START}{END}", path.display()))?;
+    let ((before, _), (_, after)) =
+        parts.with_context(|| format!("{} needs the lines\n{START}{END}", path.display()))?;
     Ok((path, format!("{before}{START}\n{text}\n{END}{after}")))
 }
 

@@ -55,7 +55,7 @@ impl<S: Read + Write> Client<S> {
     }
 
     pub(super) fn get(&mut self, host: &str, path: &str) -> Result<Response> {
-let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n");
+        let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n");
         self.0.get_mut().write_all(request.as_bytes())?;
         let status = self.line()?.split(' ').nth(1).context("no status")?.parse()?;
         let (mut head, mut body) = (String::new(), Vec::new());

@@ -35,9 +35,9 @@ pub(super) struct Proxy {
 
 impl Proxy {
     /// The CPU time of all its threads, in user mode and in the kernel.
-pub(super) fn cpu(&self) -> Result<Duration> {
-cpu_of(&self.process.id().to_string())
-}
+    pub(super) fn cpu(&self) -> Result<Duration> {
+        cpu_of(&self.process.id().to_string())
+    }
 
     /// Waits until the last route leads to the backend.
     fn ready(mut self, lab: &Lab) -> Result<Proxy> {

@@ -17,9 +17,9 @@ use tokio::task::JoinSet;
 
 use super::kubelets::{Kubelets, LEASES, lease};
 use super::workload::{PRIORITY, Scenario, Workload, node, node_name, pod_name};
-use crate::objects::PODS;
 use crate::connection::Connection;
 use crate::load::{self, percentile_ms};
+use crate::objects::PODS;
 use crate::server::{IDLE_WAIT, MIB, Measured as _, Server, cpu_of, memory};
 
 const NODES: &str = "/api/v1/nodes";
