@@ -68,7 +68,7 @@ lost_none
 step "a node joins"
 vm up c
 install_package c
-on c "$(on a 'skep token create --print-install-command' | grep '^skep install') $images --set node.encryption=wireguard --yes"
+on c "$(on a 'skep token create --print-install-command' | grep '^skep install') $images --yes"
 healthy c
 is c "a=encrypted b=encrypted" || fail "$(on c 'skep net encryption')"
 

@@ -24,13 +24,15 @@ use crate::config::{self, Config};
 use crate::health::NODE_HEALTH;
 
 /// The settings that must be the same on all machines of a cluster.
-const SHARED: [(&str, &str); 8] = [
+const SHARED: [(&str, &str); 10] = [
     ("server", "service-cidr"),
     ("server", "cluster-cidr"),
     ("server", "node-cidr-mask-size-ipv4"),
     ("server", "node-cidr-mask-size-ipv6"),
     ("node", "service-cidr"),
     ("node", "routing"),
+    ("node", "tunnel-port"),
+    ("node", "encryption"),
     ("node", "cluster-domain"),
     ("node", "cluster-dns"),
 ];
@@ -385,6 +387,8 @@ mod tests {
         assert_eq!(shared_flags(first.clone(), false).unwrap(), for_nodes);
         let for_servers = " --set server.service-cidr=10.1.0.0/16 --set server.cluster-cidr=10.2.0.0/16";
         assert_eq!(shared_flags(first, true).unwrap(), format!("{for_servers}{for_nodes}"));
+        let tunnel = " --set node.tunnel-port=4790 --set node.encryption=wireguard";
+        assert_eq!(shared_flags(settings(&format!("skep install server{tunnel}")), false).unwrap(), tunnel);
         for (section, key) in SHARED {
             Config::default().set(section, key, &[]).unwrap();
         }
