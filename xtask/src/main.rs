@@ -99,7 +99,7 @@ enum Verb {
     /// Build a release: the packages for amd64 and arm64, a Helm chart, an SBOM, notes and
     /// checksums.
     ///
-    /// Example: ./x release --tag v0.2.0
+    /// Example: ./x release --tag v0.3.0
     Release(release::Args),
     /// Write the generated parts of docs/: commands and flags, annotations, drop reasons, limits,
     /// examples and the list of decisions.

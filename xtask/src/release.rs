@@ -21,7 +21,7 @@ pub(crate) struct Args {
     /// Output directory, which must be empty.
     #[arg(long, value_name = "DIR", default_value = "dist")]
     out: PathBuf,
-    /// Fail unless this tag names the version in Cargo.toml, e.g. v0.2.0.
+    /// Fail unless this tag names the version in Cargo.toml, e.g. v0.3.0.
     #[arg(long)]
     tag: Option<String>,
 }
