@@ -124,7 +124,7 @@ async fn follow_address(interface: String, own: IpAddr, is_restarted: bool) -> a
             return anyhow!("the address of {interface} changed from {own} to {new}; restarting");
         }
         Ok(new) => {
-            tracing::error!(interface, %own, %new, "the node's address changed; restart the node to use the new one")
+            tracing::error!(interface, %own, %new, "the node's address changed; restart the node to use the new one");
         }
         Err(error) => tracing::warn!(error = format!("{error:#}"), "changes of the node's address are not detected"),
     }

@@ -422,7 +422,7 @@ fn decode_interface(message: &LinkMessage) -> Interface {
             LinkAttribute::GsoMaxSize(size) => interface.gso.v6 = *size,
             LinkAttribute::GsoIpv4MaxSize(size) => interface.gso.v4 = *size,
             LinkAttribute::Controller(index) => {
-                (interface.controller, interface.may_have_routes) = (Some(*index), false)
+                (interface.controller, interface.may_have_routes) = (Some(*index), false);
             }
             LinkAttribute::Address(bytes) => interface.mac = bytes.as_slice().try_into().ok().map(Mac),
             _ => {}

@@ -76,7 +76,7 @@ impl Interfaces {
                     self.served.insert(name.to_owned(), served);
                 }
                 Err(error) => {
-                    tracing::warn!(interface = name, %error, "failed to serve DNS on the interface; retrying")
+                    tracing::warn!(interface = name, %error, "failed to serve DNS on the interface; retrying");
                 }
             }
         }
