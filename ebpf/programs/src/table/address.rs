@@ -63,7 +63,7 @@ pub fn find_interface(ifindex: u32, interface: &mut Interface) -> bool {
     INTERFACES.read(ifindex, interface)
 }
 
-/// [`Link::is_secondary`] of an interface.
+/// [`Interface::is_secondary`] of an interface.
 #[inline(always)]
 pub fn is_secondary(ifindex: u32) -> bool {
     config().is_some_and(|config| config.secondary_interfaces >> (ifindex % u64::BITS) & 1 != 0)
