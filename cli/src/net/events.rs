@@ -20,7 +20,8 @@ const MAPS: [&str; 14] = [
     "ENDPOINTS",
     "IPCACHE",
     "NODE_ADDRS",
-    "INTERFACES",
+    // The name of `INTERFACES` that nodes of Skep 0.2 know too.
+    "LINKS",
     "ROUTE_MTU",
     "ANNOUNCED",
     "EGRESS",
@@ -80,7 +81,15 @@ async fn poll(cx: &Context, maps: &[&str]) -> Result<ExitCode> {
 async fn read(source: &Source, maps: &[&str]) -> Result<Entries> {
     let mut all = Entries::new();
     for name in maps {
-        let entries: Vec<v1::Entry> = source.get("entries", &[("map", name)]).await?;
+        let entries: Vec<v1::Entry> = match source.get("entries", &[("map", name)]).await {
+            // Nodes of Skep 0.2 lack this map.
+            Err(error)
+                if maps.len() > 1 && *name == "PORT_RANGES" && format!("{error:#}").contains("map not found") =>
+            {
+                continue;
+            }
+            entries => entries?,
+        };
         all.extend(entries.into_iter().map(|one| ((one.map, one.key), one.value)));
     }
     Ok(all)

@@ -63,7 +63,11 @@ pub(crate) fn observe_activity(
         std::thread::sleep(scans.next.map(|next| next.saturating_duration_since(Instant::now())).unwrap_or_default());
         let pods: Vec<_> = pods.borrow().iter().map(|pod| (pod.netns.clone(), pod.host_ifname.clone())).collect();
         let (began, ports) = (Instant::now(), tracked.iter().flatten().flat_map(|one| &one.ports));
-        used = kernel.services_in_use(&pods).inspect_err(|error| {
+        let pause_end = || Some(Instant::now().plus(began.elapsed().saturating_mul(SCAN_PAUSE)));
+        let scanned = kernel.services_in_use(&pods);
+        // A search that fails is followed by a pause too.
+        scans.next = pause_end();
+        used = scanned.inspect_err(|error| {
             let error = error as &dyn std::error::Error;
             tracing::warn!(error, "failed to list open connections; no Service scales to zero");
         })?;
@@ -78,7 +82,7 @@ pub(crate) fn observe_activity(
                 undelivered.insert(*id, observe_undelivered(&kernel, &deliveries, &backends)?.min(unchanged));
             }
         }
-        scans.next = Some(Instant::now().plus(began.elapsed().saturating_mul(SCAN_PAUSE)));
+        scans.next = pause_end();
     }
     let activity = |one: Tracked| {
         let is_connecting = one.ports.iter().any(|(id, _)| used.connecting.contains(id));
