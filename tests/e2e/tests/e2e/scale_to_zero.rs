@@ -42,6 +42,11 @@ const DENIALS: [(usize, &str, &str); 4] = [
 ];
 
 const GATEWAY: &str = "
+apiVersion: skep.io/v1alpha1
+kind: LoadBalancerIPPool
+metadata: {name: wiki}
+spec: {addresses: [203.0.113.0/24]}
+---
 apiVersion: gateway.networking.k8s.io/v1
 kind: Gateway
 metadata: {name: wiki}
