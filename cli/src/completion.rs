@@ -38,7 +38,11 @@ pub(crate) fn print_script(shell: Shell) {
         Shell::Bash => print!("{}", include_str!("completion/skep.bash")),
         Shell::Fish => print!("{}", include_str!("completion/skep.fish")),
         Shell::Zsh => print!("{}", include_str!("completion/skep.zsh")),
-        _ => clap_complete::generate(shell, &mut crate::Args::command(), "skep", &mut std::io::stdout()),
+        _ => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut crate::Args::command(), "skep", &mut script);
+            print!("{}", String::from_utf8_lossy(&script));
+        }
     }
 }
 

@@ -1,6 +1,10 @@
 //! The `skep` command. When invoked as `skep-cni`, it acts as the CNI plugin, as `skep-dns` as the
 //! node's DNS server, as `skep-proxy` as the ingress proxy, and as `kubectl-skep` as a plugin.
 
+// These replace the standard macros, which panic when the reader has closed the pipe.
+#[macro_use(print, println)]
+extern crate anstream;
+
 mod admin;
 mod bench;
 mod certificate;

@@ -35,6 +35,7 @@ mod tool;
 use std::path::Path;
 use std::process::ExitCode;
 
+use anstream::println;
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser as _;
 use skep_benchmark::{Results, Row, Verdict, compare, overview, settings, table, write_report};

@@ -60,6 +60,16 @@ fn example_config_files_are_valid() {
 }
 
 #[test]
+fn a_closed_pipe_is_no_error() -> Result<()> {
+    for args in [&["manual"][..], &["completion", "powershell"]] {
+        let (_, writer) = std::io::pipe()?;
+        let status = Command::new(skep()?).args(args).stdout(writer).status()?;
+        ensure!(status.success(), "{args:?}: {status}");
+    }
+    Ok(())
+}
+
+#[test]
 fn the_reference_has_the_kinds_that_are_served() -> Result<()> {
     let test = TestCluster::shared("documented-kinds")?;
     let list: Value = serde_json::from_str(&test.cluster.kubectl(&["get", "crd", "-o=json"])?)?;
