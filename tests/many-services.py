@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Creates many Services in a cluster of `./x cluster`, uses them, and prints times and memory.
 
-    ./x cluster --name many up --release --nodes 1 --server-arg=--service-cidr=10.96.0.0/14 --node-arg=--service-cidr=10.96.0.0/14
+    ./x cluster --name many up --release --nodes 1
     tests/many-services.py many 100000 5000    # with kubectl and skep on PATH
 
 Each namespace has 1,000 Services. Each Service has an EndpointSlice with the same two pods.
@@ -95,6 +95,7 @@ def print_growth(before, count):
 
 
 connect = connector()
+request(connect(), "/apis/networking.k8s.io/v1/servicecidrs", {"metadata": {"name": "many"}, "spec": {"cidrs": ["10.96.0.0/14"]}})
 for number in range(0, COUNT, 1000):
     request(connect(), "/api/v1/namespaces", {"metadata": {"name": names(number)[0]}})
 run("kubectl -n many-0 wait serviceaccount/default --for=create")
