@@ -8,11 +8,6 @@ const SOURCE: &str = "src/pause/program.rs";
 
 fn main() {
     println!("cargo::rerun-if-changed={SOURCE}");
-    // A file from `./x package`, with arguments that only this binary needs.
-    println!("cargo::rerun-if-env-changed=SKEP_LINKER_ARGUMENTS");
-    if let Ok(file) = env::var("SKEP_LINKER_ARGUMENTS") {
-        println!("cargo::rustc-link-arg-bins=-Wl,@{file}");
-    }
     let from_cargo = |name| env::var_os(name).expect("cargo sets it for build scripts");
     let mut rustc = Command::new(from_cargo("RUSTC"));
     rustc.args([SOURCE, "--edition=2024", "--target"]).arg(from_cargo("TARGET"));

@@ -15,6 +15,7 @@ mod s3;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use jiff::Timestamp;
 use skep_etcd::etcdserverpb::StatusRequest;
 use skep_etcd::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -61,7 +62,13 @@ pub enum BackupError {
 }
 
 /// Takes backups until `stop`. After a start, the next one is due when the newest is old enough.
-pub async fn run(member: Channel, schedule: Schedule, stop: CancellationToken) {
+#[inline(never)]
+pub fn run(member: Channel, schedule: Schedule, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    // Boxed, so that it is compiled in this crate (ADR 361).
+    Box::pin(run_unboxed(member, schedule, stop))
+}
+
+async fn run_unboxed(member: Channel, schedule: Schedule, stop: CancellationToken) {
     stop.run_until_cancelled(async {
         loop {
             let wait = match next(&member, &schedule).await {

@@ -72,6 +72,7 @@ mod trustbundle;
 mod ttlafterfinished;
 mod watches;
 
+use futures::future::BoxFuture;
 use skep_informer::Informers;
 pub use skep_reconcile::CancellationToken;
 use tokio::task::JoinSet;
@@ -89,7 +90,13 @@ pub use crate::options::{
 
 /// Runs the controllers until `stop` is cancelled. They use the client of the informers. They wait
 /// until the API is reachable. A controller that ends early is restarted.
-pub async fn run(informers: Informers, options: Options, stop: CancellationToken) {
+#[inline(never)]
+pub fn run(informers: Informers, options: Options, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    // Boxed, so that it is compiled in this crate (ADR 361).
+    Box::pin(run_unboxed(informers, options, stop))
+}
+
+async fn run_unboxed(informers: Informers, options: Options, stop: CancellationToken) {
     let stop = stop.child_token();
     let _stop_all = stop.clone().drop_guard();
     let (client, reconcile) = (informers.client().clone(), skep_reconcile::Options::default());

@@ -38,7 +38,7 @@ impl<T: ApiObject> Object for TypedObject<T> {
     fn to_value(&self) -> Value {
         // The types of k8s-openapi are structs with string keys. Only a time out of range could
         // fail.
-        in_order(serde_json::to_value(&self.0).unwrap_or_default())
+        in_order(skep_codec::to_value(&self.0).unwrap_or_default())
     }
 
     fn to_json(&self) -> Vec<u8> {

@@ -40,6 +40,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use futures::FutureExt as _;
+use futures::future::LocalBoxFuture;
 use ipnet::IpNet;
 use kube::Client;
 use skep_apiserver::{ApiServer, ComponentPort};
@@ -169,7 +170,21 @@ impl ControlPlane {
     ///
     /// # Errors
     /// The state cannot be read or written. The error names the directory.
-    pub async fn start(mut options: Options, sockets: Vec<TcpSocket>, stop: CancellationToken) -> Result<ControlPlane> {
+    #[inline(never)]
+    pub fn start(
+        options: Options,
+        sockets: Vec<TcpSocket>,
+        stop: CancellationToken,
+    ) -> LocalBoxFuture<'static, Result<ControlPlane>> {
+        // Boxed, so that it is compiled in this crate (ADR 361).
+        Box::pin(Self::start_unboxed(options, sockets, stop))
+    }
+
+    async fn start_unboxed(
+        mut options: Options,
+        sockets: Vec<TcpSocket>,
+        stop: CancellationToken,
+    ) -> Result<ControlPlane> {
         exempt_from_proxy(&options);
         let scheduler = skep_scheduler::Options::read(options.scheduler_config.as_deref()).await?;
         let scheduler = (!options.without.scheduler).then_some(scheduler);

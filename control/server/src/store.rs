@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use futures::future::BoxFuture;
 use skep_apiserver::StoreOverride;
 use skep_backup::Schedule;
 use skep_etcd::etcdserverpb::MemberAddRequest;
@@ -201,7 +202,13 @@ pub struct StoreServerOptions {
 ///
 /// # Errors
 /// The state cannot be read or written. The error names the directory.
-pub async fn serve_store(options: StoreServerOptions, stop: CancellationToken) -> Result<()> {
+#[inline(never)]
+pub fn serve_store(options: StoreServerOptions, stop: CancellationToken) -> BoxFuture<'static, Result<()>> {
+    // Boxed, so that it is compiled in this crate (ADR 361).
+    Box::pin(serve_store_unboxed(options, stop))
+}
+
+async fn serve_store_unboxed(options: StoreServerOptions, stop: CancellationToken) -> Result<()> {
     let mut tasks = JoinSet::new();
     if let Some(member) = &options.join {
         join(member, options.peer, &options.state_dir).await.context("join the store's cluster")?;

@@ -6,24 +6,34 @@
 //! type that contains one of `k8s-openapi`.
 //!
 //! rustc links every crate that depends on this one, also indirectly, to these instances. At
-//! optimization levels 2 and 3, it compiles its own instead.
+//! optimization levels 2 and 3, it does so only for functions that are `#[inline(never)]`:
+//! [`from_str`] and [`to_value`]. There, kube's typed calls compile decoders of their own.
 
 #![forbid(unsafe_code)]
 
 mod kinds;
 
-use serde::Deserialize;
 use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Serialize};
 use serde_json::{Error, Result, Value};
 
 pub use kinds::instantiate;
+
+/// Like [`serde_json::from_str`].
+///
+/// # Errors
+/// The text is not the JSON of a `T`.
+#[inline(never)]
+pub fn from_str<'a, T: Deserialize<'a>>(json: &'a str) -> Result<T> {
+    serde_json::from_str(json)
+}
 
 /// Like [`serde_json::from_slice`].
 ///
 /// # Errors
 /// The bytes are not UTF-8, or not the JSON of a `T`.
 pub fn from_slice<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T> {
-    serde_json::from_str(str::from_utf8(json).map_err(Error::custom)?)
+    from_str(str::from_utf8(json).map_err(Error::custom)?)
 }
 
 /// Like [`serde_json::from_value`]. A float may change in its last bit, as in any JSON text.
@@ -31,7 +41,16 @@ pub fn from_slice<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T> {
 /// # Errors
 /// The value is not a `T`, or is nested 128 levels deep or more.
 pub fn from_value<T: DeserializeOwned>(value: Value) -> Result<T> {
-    serde_json::from_str(&serde_json::to_string(&value)?).map_err(without_position)
+    from_str(&serde_json::to_string(&value)?).map_err(without_position)
+}
+
+/// Like [`serde_json::to_value`].
+///
+/// # Errors
+/// The object has no JSON form.
+#[inline(never)]
+pub fn to_value<T: Serialize>(object: &T) -> Result<Value> {
+    serde_json::to_value(object)
 }
 
 /// Removes the position in a text that the caller has never seen.

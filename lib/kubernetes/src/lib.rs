@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
 
+mod decoders;
 pub mod duration;
 pub mod nodeaffinity;
 pub mod poddefaults;
@@ -15,6 +16,7 @@ pub mod resourceclaim;
 pub mod selector;
 mod toleration;
 
+pub use decoders::instantiate;
 pub use quantity::{Quantity, QuantityError, canonical_quantity};
 pub use resource::{Aggregate, aggregate_containers};
 pub use toleration::tolerates;

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _, stream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
@@ -112,7 +113,13 @@ impl Client {
 
     /// Keeps a replica up to date, and never returns. While the server is too old for the stream,
     /// it uses plain watches of `api`.
-    pub async fn run(&self, replica: &Replica, api: &kube::Client) {
+    #[inline(never)]
+    pub fn run<'a>(&'a self, replica: &'a Replica, api: &'a kube::Client) -> BoxFuture<'a, ()> {
+        // Boxed, so that it is compiled in this crate (ADR 361).
+        Box::pin(self.run_unboxed(replica, api))
+    }
+
+    async fn run_unboxed(&self, replica: &Replica, api: &kube::Client) {
         loop {
             self.follow(replica).await;
             tracing::info!("the API server has no network stream; using watches until it is upgraded");

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use futures::stream::{BoxStream, select_all};
 use ipnet::IpNet;
 use k8s_openapi::ClusterResourceScope;
@@ -50,7 +51,17 @@ struct NodeNetworkPolicy(ClusterNetworkPolicy);
 
 /// Keeps a replica up to date in a cluster without Skep's server, and never returns. The replica
 /// stays empty until the CRDs of the policies exist. `pod_ranges` contain all pod CIDRs.
-pub async fn follow_watches(client: &kube::Client, replica: &Replica, pod_ranges: &[IpNet]) {
+#[inline(never)]
+pub fn follow_watches<'a>(
+    client: &'a kube::Client,
+    replica: &'a Replica,
+    pod_ranges: &'a [IpNet],
+) -> BoxFuture<'a, ()> {
+    // Boxed, so that it is compiled in this crate (ADR 361).
+    Box::pin(follow_watches_unboxed(client, replica, pod_ranges))
+}
+
+async fn follow_watches_unboxed(client: &kube::Client, replica: &Replica, pod_ranges: &[IpNet]) {
     loop {
         watch(client, replica, pod_ranges, true).await;
     }

@@ -26,6 +26,7 @@ mod tracer;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Node;
 use kube::runtime::watcher::Event;
 use kube::{Client, ResourceExt as _};
@@ -51,9 +52,21 @@ struct Role {
     report: Report,
 }
 
-/// Runs until `stop`, which leaves the proxy running. `name` is that of the node. `node` has the
-/// events of its Node, and `replica` all Nodes, Services and EndpointSlices.
-pub async fn run(
+/// Runs until `stop`, which leaves the proxy running. `proxy` starts with the node's name. `inputs`
+/// has the events of its Node, and a replica of all Nodes, Services and EndpointSlices.
+#[inline(never)]
+pub fn run(
+    proxy: (String, Options, Tracer),
+    client: Client,
+    recorder: Recorder,
+    inputs: (Events<Node>, Replica),
+    stop: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    // Boxed, so that it is compiled in this crate (ADR 361).
+    Box::pin(run_unboxed(proxy, client, recorder, inputs, stop))
+}
+
+async fn run_unboxed(
     (name, options, tracer): (String, Options, Tracer),
     client: Client,
     recorder: Recorder,

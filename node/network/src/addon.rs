@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use futures::future::LocalBoxFuture;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{EventSource, Node, ObjectReference};
 use kube::api::{ListParams, Patch, PatchParams};
@@ -57,7 +58,19 @@ struct Addon {
 ///
 /// # Errors
 /// A part does not start. The Node gets an Event.
-pub async fn run_addon(
+#[inline(never)]
+pub fn run_addon(
+    options: AddonOptions,
+    lookups: Lookups,
+    host: Result<()>,
+    client: Client,
+    stop: CancellationToken,
+) -> LocalBoxFuture<'static, Result<()>> {
+    // Boxed, so that it is compiled in this crate (ADR 361).
+    Box::pin(run_addon_unboxed(options, lookups, host, client, stop))
+}
+
+async fn run_addon_unboxed(
     options: AddonOptions,
     lookups: Lookups,
     host: Result<()>,

@@ -19,6 +19,7 @@ use std::sync::{Arc, Weak};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use futures::stream::{once, select};
 use k8s_openapi::api::core::v1::{Node, Service};
 use kube::Client;
@@ -153,7 +154,17 @@ pub fn validate_node_name(name: &str) -> Result<()> {
 ///
 /// # Errors
 /// A part does not start.
-pub async fn run_service_proxy(options: ProxyOptions, client: Client, stop: CancellationToken) -> Result<()> {
+#[inline(never)]
+pub fn run_service_proxy(
+    options: ProxyOptions,
+    client: Client,
+    stop: CancellationToken,
+) -> BoxFuture<'static, Result<()>> {
+    // Boxed, so that it is compiled in this crate (ADR 361).
+    Box::pin(run_service_proxy_unboxed(options, client, stop))
+}
+
+async fn run_service_proxy_unboxed(options: ProxyOptions, client: Client, stop: CancellationToken) -> Result<()> {
     let datapath = Arc::new(options.open(crate::sizes::map_sizes(&client, &options.pin_dir()).await)?);
     let served = serve(&options, &client, &datapath, &stop.child_token()).await;
     if !options.teardown {

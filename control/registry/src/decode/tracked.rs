@@ -1,5 +1,8 @@
 //! Wraps a deserializer to track the path of the current field. Paths are formatted only when there
 //! is something to report. Quantities and bytes are canonicalized along the way.
+//!
+//! The generic methods are compiled for hundreds of types. Code that does not depend on the type is
+//! kept out of line, so that the binary has it once.
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
@@ -60,6 +63,19 @@ impl Report {
         Self { root, ..Self::default() }
     }
 
+    #[cold]
+    #[inline(never)]
+    fn note_failure(&self, path: Option<&FieldPath<'_>>) {
+        self.failed.borrow_mut().get_or_insert_with(|| text(path));
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn note_unknown(&self, path: Option<&FieldPath<'_>>) {
+        add(&mut self.strict_errors.borrow_mut().unknown, path);
+    }
+
+    #[inline(never)]
     fn note_zero(&self, path: Option<&FieldPath<'_>>) {
         if !self.has_zeros.get() && !self.is_opaque.get() {
             self.has_zeros.set(self.place(path).is_some_and(Place::omits_zero));
@@ -148,9 +164,7 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Tracked<'_, S> {
 
     fn deserialize<D: Deserializer<'de>>(self, inner: D) -> Result<S::Value, D::Error> {
         let Self { inner: seed, path, report } = self;
-        seed.deserialize(Tracked { inner, path, report }).inspect_err(|_| {
-            report.failed.borrow_mut().get_or_insert_with(|| text(path));
-        })
+        seed.deserialize(Tracked { inner, path, report }).inspect_err(|_| report.note_failure(path))
     }
 }
 
@@ -206,7 +220,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Tracked<'_, D> {
     type Error = D::Error;
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        add(&mut self.report.strict_errors.borrow_mut().unknown, self.path);
+        self.report.note_unknown(self.path);
         self.inner.deserialize_ignored_any(visitor)
     }
 
@@ -332,11 +346,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Tracked<'_, V> {
 
     fn visit_map<A: MapAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
         let Self { inner: visitor, path, report } = self;
-        let (key, keys, of) = (Cow::Borrowed(""), Keys::default(), report.next_type.take());
-        let (time, skips_type_meta) =
-            (required_time(of), matches!(of, "PersistentVolumeClaim" | "Status") && path.is_some());
-        let at = Tracked { inner, path, report };
-        visitor.visit_map(Fields { at, key, keys, time, is_lacked: false, skips_type_meta })
+        visitor.visit_map(Fields::new(Tracked { inner, path, report }))
     }
 }
 
@@ -407,10 +417,17 @@ struct Fields<'a, 'de, A> {
     skips_type_meta: bool,
 }
 
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for Fields<'_, 'de, A> {
-    type Error = A::Error;
+impl<'a, 'de, A: MapAccess<'de>> Fields<'a, 'de, A> {
+    #[inline(never)]
+    fn new(at: Tracked<'a, A>) -> Self {
+        let (key, keys, of) = (Cow::Borrowed(""), Keys::default(), at.report.next_type.take());
+        let skips_type_meta = matches!(of, "PersistentVolumeClaim" | "Status") && at.path.is_some();
+        Self { at, key, keys, time: required_time(of), is_lacked: false, skips_type_meta }
+    }
 
-    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
+    /// Moves to the next field, and returns its name.
+    #[inline(never)]
+    fn advance(&mut self) -> Result<Option<&str>, A::Error> {
         let Tracked { inner, path, report } = &mut self.at;
         let mut next = inner.next_key::<Text<'de>>()?;
         while self.skips_type_meta && next.as_ref().is_some_and(|Text(key)| key == "apiVersion" || key == "kind") {
@@ -423,7 +440,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Fields<'_, 'de, A> {
             }
             let lacked = self.time.take().filter(|time| self.keys.insert(Cow::Borrowed(time)));
             self.is_lacked = lacked.is_some();
-            return lacked.map(|time| seed.deserialize(StrDeserializer::new(time))).transpose();
+            return Ok(lacked);
         };
         if key == skep_json::RESERVED_KEY {
             return Err(A::Error::custom(skep_json::Excess::Key));
@@ -433,7 +450,15 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Fields<'_, 'de, A> {
             add(&mut report.strict_errors.borrow_mut().duplicates, Some(&path));
         }
         self.key = key;
-        seed.deserialize(StrDeserializer::new(&self.key)).map(Some)
+        Ok(Some(self.key.as_ref()))
+    }
+}
+
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for Fields<'_, 'de, A> {
+    type Error = A::Error;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
+        self.advance()?.map(|name| seed.deserialize(StrDeserializer::new(name))).transpose()
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {

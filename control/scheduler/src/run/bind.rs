@@ -10,7 +10,7 @@ use kube::Api;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use skep_fair::Permit;
-use skep_informer::{EventType, reference};
+use skep_informer::{EventType, Lenient, reference};
 use skep_supervisor::catch_future;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
@@ -96,10 +96,10 @@ impl Turn {
         if shared.pods.get(pod.namespace(), pod.name()).is_none_or(|current| nominated_to(&current) == Some(node)) {
             return;
         }
-        let api: Api<Pod> = Api::namespaced(shared.client.clone(), pod.namespace());
+        let api: Api<Lenient<Pod>> = Api::namespaced(shared.client.clone(), pod.namespace());
         let patch = Patch::Merge(json!({"metadata": {"uid": pod.uid()}, "status": {"nominatedNodeName": node}}));
         match api.patch_status(pod.name(), &PatchParams::default(), &patch).await {
-            Ok(written) => shared.pods.record(written),
+            Ok(Lenient(written)) => shared.pods.record(written),
             Err(error) => debug!(%error, "failed to write the nominated node"),
         }
     }

@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Api;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
-use skep_informer::{EventType, reference};
+use skep_informer::{EventType, Lenient, reference};
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
@@ -37,7 +37,7 @@ impl Turn {
         };
         self.recorder().event(EventType::Warning, reference(pod.pod.as_ref()), "FailedScheduling", message);
         let node = shared.with(|state| state.snapshot.nominated_node(pod.uid()).map(|node| node.name().to_owned()));
-        let api: Api<Pod> = Api::namespaced(shared.client.clone(), pod.namespace());
+        let api: Api<Lenient<Pod>> = Api::namespaced(shared.client.clone(), pod.namespace());
         for _ in 0..WRITES_MAX {
             let conditions = with_condition(&current, reason, message);
             let is_written = conditions.is_none() && nominated_to(&current) == node.as_deref();
@@ -53,11 +53,11 @@ impl Turn {
             }
             let latest = match api.patch_status(pod.name(), &PatchParams::default(), &Patch::Merge(patch)).await {
                 Err(kube::Error::Api(status)) if status.is_conflict() => api.get(pod.name()).await,
-                Ok(written) => return shared.pods.record(written),
+                Ok(Lenient(written)) => return shared.pods.record(written),
                 failed => failed,
             };
             match latest {
-                Ok(latest) => current = latest.into(),
+                Ok(Lenient(latest)) => current = latest.into(),
                 // The next attempt writes the condition.
                 Err(error) => return debug!(%error, "failed to write the PodScheduled condition"),
             }

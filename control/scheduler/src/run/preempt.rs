@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Api;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use serde_json::json;
-use skep_informer::{EventType, reference};
+use skep_informer::{EventType, Lenient, reference};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -129,7 +129,7 @@ impl Turn {
         if pod.metadata.deletion_timestamp.is_some() {
             return Ok(());
         }
-        let api: Api<Pod> = Api::namespaced(self.shared.client.clone(), namespace);
+        let api: Api<Lenient<Pod>> = Api::namespaced(self.shared.client.clone(), namespace);
         let condition = json!({
             "type": "DisruptionTarget",
             "status": "True",

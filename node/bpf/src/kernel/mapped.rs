@@ -1,5 +1,6 @@
 //! Arrays that are mapped into memory, so that rows are written without system calls.
 
+use std::mem::MaybeUninit;
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
@@ -11,6 +12,10 @@ use crate::Error;
 use crate::error::Context as _;
 use crate::kernel::sys;
 use crate::loader::pin::Pins;
+
+/// Rows are copied by words. A volatile access to a whole row compiles to an instruction for each
+/// of its integers, and a row can have thousands.
+type Word = MaybeUninit<u64>;
 
 /// An array of `T`.
 #[derive(Debug)]
@@ -26,6 +31,8 @@ unsafe impl<T: Pod> Send for MappedRows<T> {}
 unsafe impl<T: Pod> Sync for MappedRows<T> {}
 
 impl<T: Pod> MappedRows<T> {
+    const ROW_WORDS: usize = size_of::<T>() / size_of::<Word>();
+
     /// Maps a pinned array, after a check of its layout.
     pub(crate) fn open(pins: &Pins, spec: &MapSpec, writable: bool) -> Result<Self, Error> {
         let map = pins.require_map(spec)?;
@@ -58,10 +65,11 @@ impl<T: Pod> MappedRows<T> {
     /// Writes a list that no service uses yet.
     pub(crate) fn store(&mut self, base: u32, list: &[T]) {
         assert!(base as usize + list.len() <= self.len as usize, "the allocator hands out rows of the table");
-        for (row, value) in (base as usize..).zip(list) {
+        let (from, to) = (list.as_ptr().cast::<Word>(), self.words(base));
+        for word in 0..list.len() * Self::ROW_WORDS {
             // SAFETY: the assertion above checks the bounds, and a mapping is aligned to a page.
             // The write is volatile because programs read it.
-            unsafe { self.rows.as_ptr().add(row).write_volatile(*value) };
+            unsafe { to.add(word).write_volatile(from.add(word).read_unaligned()) };
         }
         // arm64 reorders stores, and the rows must be visible before the entry that points to them.
         // Programs need no barrier: a row's address depends on that entry.
@@ -77,16 +85,30 @@ impl<T: Pod> MappedRows<T> {
 
     /// A copy of a row.
     pub(crate) fn get(&self, row: u32) -> Option<T> {
-        // SAFETY: as for `load`.
-        (row < self.len).then(|| unsafe { self.rows.as_ptr().add(row as usize).read_volatile() })
+        (row < self.len).then(|| self.read(row))
     }
 
     /// A copy of the first `len` rows, or of all if there are fewer.
     pub(crate) fn load(&self, len: u32) -> Vec<T> {
-        // SAFETY: in bounds and aligned. If the daemon writes a row at the same time, its content
-        // may be mixed, and any bytes are a valid row.
-        let read = |row: u32| unsafe { self.rows.as_ptr().add(row as usize).read_volatile() };
-        (0..len.min(self.len)).map(read).collect()
+        (0..len.min(self.len)).map(|row| self.read(row)).collect()
+    }
+
+    fn read(&self, row: u32) -> T {
+        assert!(row < self.len, "callers check the bounds");
+        let mut copy = MaybeUninit::<T>::uninit();
+        let (from, to) = (self.words(row), copy.as_mut_ptr().cast::<Word>());
+        for word in 0..Self::ROW_WORDS {
+            // SAFETY: the word is within the row and the copy, and a mapping is aligned to a page.
+            unsafe { to.add(word).write_unaligned(from.add(word).read_volatile()) };
+        }
+        // SAFETY: `new` checks that a row consists of whole words. If the daemon writes it at the
+        // same time, its content may be mixed, and any bytes are a valid row.
+        unsafe { copy.assume_init() }
+    }
+
+    /// The address of a row's first word.
+    fn words(&self, row: u32) -> *mut Word {
+        self.rows.as_ptr().wrapping_add(row as usize).cast()
     }
 }
 

@@ -8,6 +8,7 @@ use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Client, ResourceExt as _};
+use skep_informer::Lenient;
 use skep_kubernetes::resourceclaim::{FINALIZER, allocation, consumer, is_reserved_for, results};
 
 use super::extended::{Provided, plan_claim};
@@ -53,7 +54,7 @@ pub(super) async fn create_extended(
     ledger.claims.record(created.clone());
     let status = serde_json::json!({"resourceClaimName": created.name_any(), "requestMappings": mappings});
     let patch = serde_json::json!({"metadata": {"uid": pod_uid}, "status": {"extendedResourceClaimStatus": status}});
-    let pods = Api::<Pod>::namespaced(attempt.client.clone(), attempt.pod.namespace());
+    let pods = Api::<Lenient<Pod>>::namespaced(attempt.client.clone(), attempt.pod.namespace());
     let named = pods.patch_status(attempt.pod.name(), &PatchParams::default(), &Patch::Merge(patch)).await;
     named.map_err(|error| failure("update the pod's status with", &created, error))?;
     Ok(created)

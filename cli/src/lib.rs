@@ -35,18 +35,6 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-/// The allocator for the whole process, including C++. Writes spent a third of their time in
-/// glibc's allocator, which also returned little memory to the kernel.
-#[cfg(feature = "jemalloc")]
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
-/// Returns free memory to the kernel after 250 ms. With the default of ten seconds, temporary
-/// allocations from startup count as in use.
-#[cfg(feature = "jemalloc")]
-#[unsafe(export_name = "malloc_conf")]
-static ALLOCATOR_OPTIONS: &[u8; 36] = b"dirty_decay_ms:250,muzzy_decay_ms:0\0";
-
 /// A Kubernetes-compatible cluster with an eBPF network.
 ///
 /// Example: skep up --kubeconfig ~/.kube/skep
@@ -121,7 +109,9 @@ enum Verb {
     },
 }
 
-fn main() -> ExitCode {
+/// Runs the command that the name and the arguments of this process select.
+#[must_use]
+pub fn main() -> ExitCode {
     let called_as = std::env::args_os().next().unwrap_or_default();
     if skep_cni::is_plugin(&called_as) {
         return skep_cni::plugin_main();
@@ -131,11 +121,6 @@ fn main() -> ExitCode {
     }
     if skep_noded::is_ingress_proxy(&called_as) {
         return skep_noded::ingress_proxy_main();
-    }
-    // kubectl treats an empty value as unset, but clap rejects it.
-    if std::env::var_os("KUBECONFIG").is_some_and(|list| list.is_empty()) {
-        // SAFETY: no thread has been started.
-        unsafe { std::env::remove_var("KUBECONFIG") };
     }
     let words = plugin::expand(std::env::args_os().collect());
     if words.get(1).is_some_and(|verb| verb == completion::VERB) {
