@@ -12,6 +12,12 @@ use skep_reconcile::WorkQueue;
 use crate::objects::{ObjectKey, Objects, name, namespace};
 use crate::service::{endpoint_changed, managed_selector};
 
+/// The leading labels of a selector by which its Service is indexed.
+const INDEXED_LABELS_MAX: usize = 6;
+/// Steps of a search in the index, beyond one for each label of the pod. After them, all Services
+/// under the remaining prefixes are candidates.
+const SEARCH_STEPS_MAX: usize = 256;
+
 /// Pods, indexed by each of their labels.
 #[derive(Clone)]
 pub(crate) struct PodsByLabel {
@@ -42,7 +48,7 @@ impl PodsByLabel {
 pub(crate) struct Selection {
     pub(crate) services: Objects<Service>,
     pods_by_label: PodsByLabel,
-    /// Services by the first label of their selector.
+    /// Services by their [`selector_keys`].
     by_selector: Index<Service>,
 }
 
@@ -50,8 +56,7 @@ impl Selection {
     pub(crate) fn new(informers: &Informers) -> Self {
         let services: Objects<Service> = Objects::namespaced(informers);
         let by_selector = services.informer().index("selector", |service| {
-            let first = managed_selector(service).and_then(BTreeMap::first_key_value);
-            first.map(|(label, value)| key(namespace(service), label, value)).into_iter().collect()
+            managed_selector(service).map(|selector| selector_keys(namespace(service), selector)).unwrap_or_default()
         });
         Self { services, pods_by_label: PodsByLabel::new(informers), by_selector }
     }
@@ -64,8 +69,9 @@ impl Selection {
         self.pods_by_label.pods.informer().on_change(move |change| {
             if endpoint_changed(change.old.as_ref(), change.new.as_ref()) {
                 for pod in label_sets(change) {
-                    let (count, index) = (keys(pod).map(|key| index.len(&key)).sum(), index.clone());
-                    queue.add_selecting(pod, count, "Pod", move |pod| services_of(&index, pod));
+                    let keys = candidate_keys(pod, |key| index.len(key));
+                    let (count, index) = (keys.iter().map(|key| index.len(key)).sum(), index.clone());
+                    queue.add_selecting(pod, count, "Pod", move |pod| services_of(&index, &keys, pod));
                 }
             }
         });
@@ -85,8 +91,40 @@ pub(crate) fn label_sets(change: &Change<Pod>) -> Vec<&ObjectMeta> {
     versions
 }
 
-fn services_of(by_selector: &Index<Service>, pod: &ObjectMeta) -> Vec<ObjectKey> {
-    let candidates = keys(pod).flat_map(|key| by_selector.get(&key));
+/// A selector's path in a trie: `ns/a=1,` and `ns/a=1,b=2`. Only prefixes end with a comma.
+fn selector_keys(namespace: &str, selector: &BTreeMap<String, String>) -> Vec<String> {
+    let (mut keys, mut prefix) = (Vec::new(), format!("{namespace}/"));
+    for (label, value) in selector.iter().take(INDEXED_LABELS_MAX) {
+        prefix = format!("{prefix}{label}={value},");
+        keys.push(prefix.clone());
+    }
+    if let Some(last) = keys.last_mut() {
+        last.pop();
+    }
+    keys
+}
+
+/// The keys of all Services that may select a pod. `len` counts the Services under a key.
+fn candidate_keys(pod: &ObjectMeta, len: impl Fn(&str) -> usize) -> Vec<String> {
+    let labels = Vec::from_iter(pod.labels.iter().flatten());
+    let mut pending: Vec<(String, usize)> = keys(pod).zip(1..).collect();
+    let (mut found, mut steps_left) = (Vec::new(), SEARCH_STEPS_MAX);
+    while let Some((key, next)) = pending.pop() {
+        let (prefix, rest) = (format!("{key},"), &labels[next..]);
+        if len(&prefix) > 1 && rest.len() <= steps_left {
+            steps_left -= rest.len();
+            pending.extend(rest.iter().map(|(label, value)| format!("{prefix}{label}={value}")).zip(next + 1..));
+        } else {
+            found.push(prefix);
+        }
+        found.push(key);
+    }
+    found.retain(|key| len(key) > 0);
+    found
+}
+
+fn services_of(by_selector: &Index<Service>, keys: &[String], pod: &ObjectMeta) -> Vec<ObjectKey> {
+    let candidates = keys.iter().flat_map(|key| by_selector.get(key));
     let selects =
         |service: &Arc<Service>| managed_selector(service).is_some_and(|it| matches_map(it, pod.labels.as_ref()));
     candidates.filter(selects).map(|service| ObjectKey::of(service.as_ref())).collect()
@@ -98,4 +136,41 @@ fn keys(pod: &ObjectMeta) -> impl Iterator<Item = String> {
 
 fn key(namespace: &str, label: &str, value: &str) -> String {
     format!("{namespace}/{label}={value}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The positions of the selectors that are candidates for a pod.
+    fn candidates(selectors: &[BTreeMap<String, String>], labels: BTreeMap<String, String>) -> Vec<usize> {
+        let mut index = BTreeMap::<String, Vec<usize>>::new();
+        for (position, selector) in selectors.iter().enumerate() {
+            for key in selector_keys("ns", selector) {
+                index.entry(key).or_default().push(position);
+            }
+        }
+        let pod = ObjectMeta { namespace: Some("ns".into()), labels: Some(labels), ..ObjectMeta::default() };
+        let keys = candidate_keys(&pod, |key| index.get(key).map_or(0, Vec::len));
+        let mut found = Vec::from_iter(keys.iter().flat_map(|key| &index[key]).copied());
+        found.sort_unstable();
+        found
+    }
+
+    #[test]
+    fn a_shared_label_does_not_make_a_service_a_candidate() {
+        let labels =
+            |n: usize| BTreeMap::from([("a".to_owned(), "shared".to_owned()), ("b".to_owned(), n.to_string())]);
+        assert_eq!(candidates(&Vec::from_iter((0..1_000).map(labels)), labels(7)), [7]);
+    }
+
+    #[test]
+    fn every_match_is_found_once_beyond_the_bounds_of_the_search() {
+        let labels = |bits: usize| {
+            let set = (0..10_usize).filter(|bit| bits & (1_usize << *bit) != 0);
+            BTreeMap::from_iter(set.map(|bit| (bit.to_string(), String::new())))
+        };
+        let selectors = Vec::from_iter((1..1_024).map(labels));
+        assert_eq!(candidates(&selectors, labels(1_023)), Vec::from_iter(0..selectors.len()));
+    }
 }
