@@ -20,12 +20,18 @@ use crate::log::{Delta, Log, deletion};
 const CHANGED_MAX: usize = 4_096;
 /// Unacknowledged updates whose times are kept. Later ones count as part of the last.
 const IN_FLIGHT_MAX: usize = 16;
+/// The most recently woken Services that are remembered for a node.
+const WOKEN_MAX: usize = 64;
 
 pub(crate) struct Follower {
     /// Distinguishes the node's streams.
     pub(crate) serial: u64,
     /// Notified when the node is owed a private entry.
     pub(crate) wake: Arc<Notify>,
+    /// Notified when connections on the node may be waiting for the next update.
+    pub(crate) urgent: Arc<Notify>,
+    /// The keys of the Services that the node has asked to wake, oldest first.
+    woken: VecDeque<u64>,
     /// The node's first request, until the first update.
     hello: Option<FollowRequest>,
     accepts_patches: bool,
@@ -56,6 +62,8 @@ impl Follower {
         Self {
             serial,
             wake,
+            urgent: Arc::default(),
+            woken: VecDeque::new(),
             hello,
             accepts_patches,
             sent: 0,
@@ -84,6 +92,21 @@ impl Follower {
         }
         self.since.get_or_insert(now);
         self.wake.notify_one();
+    }
+
+    pub(crate) fn record_wake(&mut self, service: u64) {
+        self.woken.retain(|it| *it != service);
+        if self.woken.len() == WOKEN_MAX {
+            self.woken.pop_front();
+        }
+        self.woken.push_back(service);
+    }
+
+    /// Makes the next update urgent if the node has asked to wake this Service.
+    pub(crate) fn notify_ready(&self, service: u64) {
+        if self.woken.contains(&service) {
+            self.urgent.notify_one();
+        }
     }
 
     /// The revision that is in force on the node, when the server is at `revision`.

@@ -16,7 +16,7 @@ use crate::interest::NodeId;
 use crate::record::{Object, Record, Settings};
 use crate::state::State;
 
-/// The least time between two updates of a node, for each node that follows this server. It bounds
+/// The pause between two updates of a node, for each node that follows this server. It bounds
 /// the updates of all nodes together to 10,000 a second; changes in between are coalesced.
 const PACE_PER_NODE: Duration = Duration::from_micros(100);
 /// First updates that are being sent at a time. After a restart, all nodes ask at once.
@@ -160,7 +160,7 @@ impl Hub {
     }
 }
 
-/// The least time between two updates of one of `nodes`.
+/// The pause between two updates of one of `nodes`.
 pub(crate) fn pace(nodes: usize) -> Duration {
     PACE_PER_NODE.saturating_mul(nodes.try_into().unwrap_or(u32::MAX))
 }

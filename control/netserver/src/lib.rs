@@ -32,6 +32,7 @@ mod hub;
 mod interest;
 mod log;
 mod observed;
+mod pacer;
 mod peers;
 mod preview;
 mod progress;

@@ -28,6 +28,7 @@ use tower::Service as _;
 use crate::follower::Follower;
 use crate::hub::{Hub, tenant_of};
 use crate::interest::NodeId;
+use crate::pacer::Pacer;
 use crate::state::State;
 use crate::wake::Waker;
 use crate::{site, wait};
@@ -133,7 +134,8 @@ impl Network for NodeService {
         let (serial, end) = (self.hub.serial.fetch_add(1, Ordering::Relaxed), self.caller.stop_token().child_token());
         let session = Session { hub: Arc::clone(&self.hub), node: self.node, serial, end: end.clone() };
         let follower = Follower::new(serial, hello, end);
-        let (wake, mut state) = (Arc::clone(&follower.wake), self.hub.state.lock().await);
+        let (wake, urgent) = (Arc::clone(&follower.wake), Arc::clone(&follower.urgent));
+        let mut state = self.hub.state.lock().await;
         if state.revision == 0 {
             return Err(Status::unavailable("the network's state is being loaded"));
         }
@@ -141,7 +143,7 @@ impl Network for NodeService {
         drop(state);
         tokio::spawn(session.clone().read_acks(requests));
         // A replaced stream keeps its update until the node reads or closes it.
-        let updates = session.updates(wake).inspect(move |_| _ = (&limits, &permit));
+        let updates = session.updates(wake, urgent).inspect(move |_| _ = (&limits, &permit));
         Ok(Response::new(updates.boxed()))
     }
 
@@ -172,7 +174,11 @@ impl Network for NodeService {
         let limits = self.hub.limits_of(self.node);
         let _permit = limits.wakes.try_acquire().map_err(|_| Status::resource_exhausted("too many wake requests"))?;
         self.check_follows().await?;
-        let is_allowed = self.waker.wake(&self.hub, self.node, &request.into_inner()).await?;
+        let request = request.into_inner();
+        let is_allowed = self.waker.wake(&self.hub, self.node, &request).await?;
+        if is_allowed {
+            self.hub.state.lock().await.record_wake(self.node, &request.namespace, &request.name);
+        }
         Ok(Response::new(WakeResponse { is_allowed }))
     }
 
@@ -226,13 +232,16 @@ impl Session {
     /// An update is made when the connection takes it, so a slow node gets fewer and larger ones.
     /// The node thus decides when this stream is polled, so only separate tasks wait for what other
     /// nodes need too.
-    fn updates(self, wake: Arc<Notify>) -> BoxStream<'static, Result<Update, Status>> {
+    fn updates(self, wake: Arc<Notify>, urgent: Arc<Notify>) -> BoxStream<'static, Result<Update, Status>> {
         let (ended, guard) = (self.end.clone().cancelled_owned(), self.end.clone().drop_guard());
         let updates = async_stream::stream! {
             let (_guard, mut head) = (guard, self.hub.head.subscribe());
             let Ok(mut turn) = self.sync_turn().await.map(Some) else { return };
+            let mut pacer = Pacer::default();
             loop {
                 head.mark_unchanged();
+                // This update has all urgent changes so far.
+                let _was_urgent = urgent.notified().now_or_never();
                 let flush = tokio::spawn(Arc::clone(&self.hub).flush(self.node, self.serial));
                 let Ok(update) = flush.await else { return };
                 let Some((entries, commit, pause)) = update else {
@@ -246,10 +255,7 @@ impl Session {
                     yield Ok(part);
                 }
                 drop(turn.take());
-                // Timers have a resolution of a millisecond.
-                if pause >= Duration::from_millis(1) {
-                    sleep(pause).await;
-                }
+                pacer.wait(pause, &urgent).await;
             }
         };
         updates.take_until(ended).boxed()
@@ -294,7 +300,7 @@ mod tests {
     async fn a_stream_that_is_no_longer_polled_keeps_no_lock() {
         let hub = Arc::new(Hub::default());
         let session = Session { hub: Arc::clone(&hub), node: 1, serial: 1, end: CancellationToken::new() };
-        let (guard, mut updates) = (hub.state.lock().await, session.updates(Arc::default()));
+        let (guard, mut updates) = (hub.state.lock().await, session.updates(Arc::default(), Arc::default()));
         for _ in 0..4 {
             assert!(poll!(updates.next()).is_pending());
             tokio::task::yield_now().await;

@@ -23,7 +23,7 @@ pub(crate) struct SliceRecord {
 #[derive(Default)]
 pub(crate) struct Services {
     selectors: HashMap<ObjectName, Labels>,
-    /// Names of Services by the [`label_key`] of their selectors' first label.
+    /// Names of Services by the [`label_key`] of one selector label: the least used when added.
     by_label: HashMap<u64, BTreeSet<String>>,
     slices: HashMap<ObjectName, SliceRecord>,
     /// The number of slices of each Service.
@@ -49,17 +49,24 @@ impl SliceRecord {
 impl Services {
     /// An empty selector removes the Service.
     pub(crate) fn set_selector(&mut self, name: &ObjectName, selector: Labels) {
-        let key =
-            |selector: &Labels| selector.first_key_value().map(|(key, value)| label_key(&name.namespace, key, value));
-        if let Some(key) = self.selectors.remove(name).as_ref().and_then(key)
-            && self.by_label.get_mut(&key).is_some_and(|names| names.remove(&name.name) && names.is_empty())
-        {
-            self.by_label.remove(&key);
+        for (label, value) in self.selectors.remove(name).unwrap_or_default() {
+            let key = label_key(&name.namespace, &label, &value);
+            if self.by_label.get_mut(&key).is_some_and(|names| names.remove(&name.name) && names.is_empty()) {
+                self.by_label.remove(&key);
+            }
         }
-        if let Some(key) = key(&selector) {
+        let keys = selector.iter().map(|(label, value)| label_key(&name.namespace, label, value));
+        let rarest = keys.min_by_key(|key| self.by_label.get(key).map_or(0, BTreeSet::len));
+        if let Some(key) = rarest {
             self.by_label.entry(key).or_default().insert(name.name.clone());
             self.selectors.insert(name.clone(), selector);
         }
+    }
+
+    /// The [`service_key`] of a slice's Service, if `new` gives the slice its first ready endpoint.
+    pub(crate) fn newly_ready(&self, name: &ObjectName, new: &SliceRecord) -> Option<u64> {
+        let is_first = !new.ready.is_empty() && self.slices.get(name).is_none_or(|old| old.ready.is_empty());
+        is_first.then(|| service_key(&name.namespace, &new.service))
     }
 
     /// Returns the Service that the slice belongs to, or belonged to.
@@ -110,6 +117,36 @@ fn label_key(namespace: &str, key: &str, value: &str) -> u64 {
     hash([namespace, key, value].join("\0"))
 }
 
-fn service_key(namespace: &str, name: &str) -> u64 {
+pub(crate) fn service_key(namespace: &str, name: &str) -> u64 {
     hash([namespace, name].join("/"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn services_that_share_a_label_are_indexed_by_another() {
+        let labels = |name: &str| Labels::from([("a".into(), "shared".into()), ("b".into(), name.into())]);
+        let (mut services, names) = (Services::default(), ["x", "y", "z"]);
+        for name in names {
+            services.set_selector(&ObjectName::new("ns", name), labels(name));
+        }
+        assert_eq!(services.by_label.len(), names.len());
+        for name in names {
+            assert_eq!(Vec::from_iter(services.selecting("ns", &labels(name)).cloned()), [name]);
+            services.set_selector(&ObjectName::new("ns", name), Labels::new());
+        }
+        assert!(services.by_label.is_empty());
+    }
+
+    #[test]
+    fn only_the_first_ready_endpoint_of_a_slice_is_urgent() {
+        let (mut services, name) = (Services::default(), ObjectName::new("ns", "web-1"));
+        for (count, is_first) in [(1, true), (2, false), (0, false), (1, true)] {
+            let slice = SliceRecord { service: "web".into(), ready: (0..count).collect() };
+            assert_eq!(services.newly_ready(&name, &slice), is_first.then(|| service_key("ns", "web")));
+            services.set_slice(&name, Some(slice));
+        }
+    }
 }

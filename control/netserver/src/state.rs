@@ -17,7 +17,7 @@ use crate::interest::{Effect, Interest, NodeId, PodRecord};
 use crate::log::Log;
 use crate::progress::Progress;
 use crate::record::{Encoded, Object, Record};
-use crate::services::Services;
+use crate::services::{Services, service_key};
 
 #[derive(Default)]
 pub(crate) struct State {
@@ -90,6 +90,11 @@ impl State {
         }
     }
 
+    /// Records that connections on a node wait for a Service's first ready endpoint.
+    pub(crate) fn record_wake(&mut self, node: NodeId, namespace: &str, service: &str) {
+        self.followers.entry(node).and_modify(|it| it.record_wake(service_key(namespace, service)));
+    }
+
     /// Whether another server may need this one's report.
     pub(crate) fn has_peers(&self) -> bool {
         self.servers.len() > 1 || self.reports.len() > 1
@@ -132,6 +137,9 @@ impl State {
             }
             Object::Slice(slice, change) => {
                 let (entry, record) = slice.unzip();
+                if let Some(service) = record.as_ref().and_then(|new| self.services.newly_ready(&name, new)) {
+                    self.followers.values().for_each(|follower| follower.notify_ready(service));
+                }
                 if let Some((service, change)) = self.services.set_slice(&name, record).zip(change) {
                     self.history.push(&service, change);
                 }

@@ -230,13 +230,13 @@ fn address(pod: &Pod) -> Option<IpAddr> {
 
 /// Writes a slice of 100 endpoints, of which the first `count` have been replaced.
 fn replace(world: &mut World, count: u32) {
-        let endpoint = |at| json!({"addresses": [format!("10.42.{}.{at}", u8::from(at < count))], "nodeName": "n"});
-        let meta = json!({"labels": {"kubernetes.io/service-name": "checkout"},
+    let endpoint = |at| json!({"addresses": [format!("10.42.{}.{at}", u8::from(at < count))], "nodeName": "n"});
+    let meta = json!({"labels": {"kubernetes.io/service-name": "checkout"},
             "annotations": {"endpoints.kubernetes.io/last-change-trigger-time": "2027-01-01T00:00:00Z"}});
-        let endpoints = Vec::from_iter((0..100_u32).map(endpoint));
-        let slice = json!({"metadata": meta, "addressType": "IPv4", "ports": [{"port": 80}], "endpoints": endpoints});
-        world.write(SLICES, "production/checkout-x7k2p", slice);
-    }
+    let endpoints = Vec::from_iter((0..100_u32).map(endpoint));
+    let slice = json!({"metadata": meta, "addressType": "IPv4", "ports": [{"port": 80}], "endpoints": endpoints});
+    world.write(SLICES, "production/checkout-x7k2p", slice);
+}
 
 #[test]
 fn a_replaced_endpoint_takes_a_tenth_of_the_bytes_unless_the_node_is_older_or_far_behind() {
