@@ -136,7 +136,8 @@ async fn users_see_only_what_they_may_list() {
 #[tokio::test]
 async fn services_beyond_the_first_chunk_are_found_by_name_type_address_and_port() {
     let test = Test::start().await;
-    test.create("/api/v1/namespaces", &json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "blue"}})).await;
+    test.create("/api/v1/namespaces", &json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "blue"}}))
+        .await;
     let create = async |name: String, spec: Value| {
         let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
         test.create("/api/v1/namespaces/blue/services", &service).await
