@@ -2,7 +2,7 @@
 //! what it scales needs the permission to scale that workload (ADR 354).
 
 use k8s_openapi::api::core::v1::Service;
-use skep_balancing::sleep::{Settings, State, Target};
+use skep_balancing::sleep::{State, Target};
 use skep_registry::{Object, typed_ref};
 
 use super::{Admission, Attributes};
@@ -22,7 +22,7 @@ pub(super) fn check(
     let states = [State::of(new), old.and_then(State::of)];
     // A Service with other ports or addresses gets other connections, or none.
     let is_same =
-        |old: &Service| states[0] == states[1] && new.spec == old.spec && Settings::of(new) == Settings::of(old);
+        |old: &Service| states[0] == states[1] && new.spec == old.spec && annotations(new).eq(annotations(old));
     if states.iter().all(Option::is_none) || old.is_some_and(is_same) {
         return Ok(());
     }
@@ -39,4 +39,9 @@ pub(super) fn check(
         }
     }
     Ok(())
+}
+
+/// Skep's annotations, which set the idle time, and also ports and addresses.
+fn annotations(service: &Service) -> impl Iterator<Item = (&String, &String)> {
+    service.metadata.annotations.iter().flatten().filter(|(key, _)| key.starts_with("service.skep.io/"))
 }

@@ -238,6 +238,8 @@ fn only_who_may_scale_may_change_it(stage: &Stage) -> Result<()> {
     let forged = r#"{"status":{"conditions":[{"type":"Asleep","message":"deployments.apps/other"}]}}"#;
     for change in [
         "annotate --overwrite service wiki service.skep.io/scale-target=deployment/other",
+        "annotate service wiki service.skep.io/port-ranges=http=all",
+        "annotate service wiki service.skep.io/load-balancer-ips=192.0.2.9",
         "annotate --overwrite service wiki service.skep.io/idle-seconds=2",
         r#"patch service wiki -p {"spec":{"selector":{"app":"other"}}}"#,
         &format!("patch service wiki --subresource=status -p {forged}"),
