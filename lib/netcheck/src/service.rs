@@ -192,6 +192,7 @@ fn load_balancer(index: &Index<'_>, Service { metadata, spec, status }: &Service
     let refusal = status.conditions.iter().flatten().find(|it| it.status == "False" && it.type_ != "Asleep");
     let why = refusal.map(|condition| format!(": {}", condition.message)).unwrap_or_default();
     let remedy = match spec.load_balancer_class.as_deref() {
+        _ if why.contains("port range") => "change the ports that overlap, or request another address".to_owned(),
         None | Some("skep.io/load-balancer") => {
             "add a LoadBalancerIPPool with a free address for this Service".to_owned()
         }

@@ -112,6 +112,11 @@ mistakes:
   empty: {Service: {spec: {selector: null}}, EndpointSlice: null, expect: {Error Service NoEndpoints: no selector}}
   slice: {Service: {spec: {selector: null}}, EndpointSlice: {ports: [{name: sql}]}, expect: {Error Service EndpointPortMismatch: sql}}
   balancer: {Service: {spec: {type: LoadBalancer}}, expect: {Error Service NoLoadBalancerAddress: LoadBalancerIPPool}}
+  overlap:
+    Service:
+      spec: {type: LoadBalancer}
+      status: {conditions: [{type: Allocated, status: "False", reason: Failed, message: port range, lastTransitionTime: "2020-01-01T00:00:00Z"}]}
+    expect: {Error Service NoLoadBalancerAddress: ports that overlap}
   taken: {Service: {spec: {externalIPs: [192.0.2.1]}}, expect: {Error Service AddressConflict: shop/public}}
   address: {Service: {spec: {type: ExternalName, externalName: 192.0.2.9}}, expect: {Error Service InvalidExternalName: 192.0.2.9}}
   dangling: {Service: {spec: {type: ExternalName, externalName: gone.shop.svc.cluster.local}}, expect: {Error Service ServiceNotFound: shop/gone}}
