@@ -44,6 +44,8 @@ fn fields(plural: &str) -> &'static [Field] {
             ("Type", "/spec/type"),
             ("Cluster IP", "/spec/clusterIP"),
             ("Port ranges", "/metadata/annotations/service.skep.io~1port-ranges"),
+            ("Prefers", "/metadata/annotations/service.skep.io~1prefer"),
+            ("Backup", "/metadata/annotations/service.skep.io~1backup"),
             ("External name", "/spec/externalName"),
             ("Session affinity", "/spec/sessionAffinity"),
             ("Scales to zero", "/metadata/annotations/service.skep.io~1scale-target"),
