@@ -247,11 +247,11 @@ fn check_port(errors: &mut Errors, path: &Path<'_>, port: i32, what: &str, owned
 }
 
 /// The offsets of a range in the order in which they are tried: the upper part from a position that
-/// the seed gives, then the lower part.
-fn offsets(size: u128, lower: u128, seed: u64) -> impl Iterator<Item = u128> {
+/// the seed gives, `step` apart, then the lower part.
+fn offsets(size: u128, lower: u128, seed: u64, step: usize) -> impl Iterator<Item = u128> {
     let upper = size.saturating_sub(lower);
     let start = if upper == 0 { 0 } else { u128::from(seed) % upper };
-    let above = (0..upper).map(move |i| lower + (start + i) % upper.max(1));
+    let above = (0..upper).step_by(step).map(move |i| lower + (start + i) % upper.max(1));
     above.chain(0..lower.min(size))
 }
 
@@ -261,7 +261,7 @@ fn free_port(taken: &BTreeSet<i32>, pools: &dyn Pools) -> Option<i32> {
     let size = u128::try_from(range.len()).ok()?;
     let lower = (size / 32).clamp(16, 128).min(size);
     let mut ports =
-        offsets(size, lower, pools.seed()).filter_map(|offset| i32::try_from(offset).ok()).map(|o| first + o);
+        offsets(size, lower, pools.seed(), 1).filter_map(|offset| i32::try_from(offset).ok()).map(|o| first + o);
     ports.find(|port| !taken.contains(port) && !pools.is_claimed(&port_claim(*port)))
 }
 
@@ -285,8 +285,10 @@ fn free_address(range: &IpNet, tries: usize, pools: &dyn Pools) -> Option<IpAddr
     const TRIED_MAX: u128 = 1 << 20;
     let size = size_of(range).min(TRIED_MAX);
     let lower = (size / 16).clamp(16, 256).min(size);
+    // The tries are spread over the range, because it may contain a smaller one that is full.
+    let step = usize::try_from(size - lower).map_or(1, |upper| (upper / tries).max(1));
     // The first address is reserved for the `kubernetes` Service, which requests it.
-    let offsets = offsets(size, lower, pools.seed()).filter(|offset| *offset != 0).take(tries);
+    let offsets = offsets(size, lower, pools.seed(), step).filter(|offset| *offset != 0).take(tries);
     offsets.map(|offset| nth(range, offset)).find(|ip| !pools.is_claimed(&ip_claim(&ip.to_string())))
 }
 

@@ -79,6 +79,14 @@ fn crowded_range_is_searched_whole_only_if_no_other_has_room() {
 }
 
 #[test]
+fn the_first_tries_get_past_a_full_range_within_a_larger_one() {
+    let ranges = cidrs(&["10.0.0.0/22", "10.0.0.0/20"]);
+    let pools = Fixed { used: ranges[0].hosts().map(|ip| ip_claim(&ip.to_string())).collect(), ..pools() };
+    let ip = free_address(&ranges[1], FIRST_TRIES, &pools).unwrap();
+    assert!(!ranges[0].contains(&ip), "{ip}");
+}
+
+#[test]
 fn all_addresses_but_the_first_are_allocated() {
     let mut pools = Fixed { cidrs: cidrs(&["10.0.0.0/28"]), ..pools() };
     for seed in 0..13 {
