@@ -2,7 +2,7 @@
 //!
 //! The new server connects to a Unix socket. The running one sends the UDP and the TCP socket of
 //! each interface and address, then [`ZONE`] and a snapshot, and closes the connection. The new
-//! server then sends it SIGTERM.
+//! server loads the snapshot, and then sends it SIGTERM.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read as _};
@@ -20,14 +20,8 @@ use crate::interface::Sockets;
 const SOCKET_FILE: &str = "server.sock";
 const ZONE: u8 = b'Z';
 
-/// The state that a server gets from its predecessor.
-#[derive(Default)]
-pub(crate) struct Inheritance {
-    /// A UDP and a TCP socket for each interface and address.
-    pub(crate) sockets: Vec<[OwnedFd; 2]>,
-    /// An encoded snapshot. Empty without a predecessor.
-    pub(crate) zone: Vec<u8>,
-}
+/// A UDP and a TCP socket for each interface and address.
+type Inherited = Vec<[OwnedFd; 2]>;
 
 /// Ends the server that uses `dir`, if one runs.
 ///
@@ -39,27 +33,31 @@ pub fn stop(dir: &Path) -> io::Result<()> {
 
 /// Takes over from the running server, if there is one. Returns the listener for the next.
 ///
+/// `load` gets the encoded snapshot, which is empty without a predecessor. The running server
+/// answers until it returns, because a large zone takes seconds to load.
+///
 /// # Errors
 /// `dir` is not writable. The running server then continues.
-pub(crate) fn take_over(dir: &Path) -> io::Result<(UnixListener, Inheritance)> {
+pub(crate) fn take_over(dir: &Path, load: impl FnOnce(&[u8])) -> io::Result<(UnixListener, Inherited)> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     // Otherwise two new servers could both take over from the same one.
     let lock = File::open(dir)?;
     lock.lock()?;
     let running = connect(dir)?.map(|(stream, server)| (receive(&stream), server));
+    load(if let Some((Ok((_, zone)), _)) = &running { zone } else { &[] });
     let path = dir.join(SOCKET_FILE);
     let _missing = fs::remove_file(&path);
     let listener = UnixListener::bind(path)?;
-    let inheritance = match running {
-        None => Inheritance::default(),
-        Some((Ok(inheritance), server)) => server.terminate().map(|()| inheritance)?,
+    let sockets = match running {
+        None => Vec::new(),
+        Some((Ok((sockets, _)), server)) => server.terminate().map(|()| sockets)?,
         Some((Err(error), server)) => {
             tracing::warn!(%error, pid = server.id(), "the running DNS server failed to hand over; killing it");
             server.kill()?;
-            Inheritance::default()
+            Vec::new()
         }
     };
-    Ok((listener, inheritance))
+    Ok((listener, sockets))
 }
 
 /// Sends the sockets and the zone to a new server. Blocks.
@@ -70,13 +68,30 @@ pub(crate) fn send(stream: &UnixStream, sockets: &[Arc<Sockets>], zone: &[Change
     send_sockets(stream, sockets.iter().map(|it| [it.udp.as_fd(), it.tcp.as_fd()]), ZONE, &serde_json::to_vec(zone)?)
 }
 
-fn receive(stream: &UnixStream) -> io::Result<Inheritance> {
+fn receive(stream: &UnixStream) -> io::Result<(Inherited, Vec<u8>)> {
     let ((sockets, mut rest), mut zone) = (receive_sockets(stream, ZONE)?, Vec::new());
-    rest.read_to_end(&mut zone).map(|_| Inheritance { sockets, zone })
+    rest.read_to_end(&mut zone).map(|_| (sockets, zone))
 }
 
 /// A connection to the running server, and its process.
 fn connect(dir: &Path) -> io::Result<Option<(UnixStream, Peer)>> {
     let stream = skep_handover::connect(&dir.join(SOCKET_FILE))?;
     stream.map(|stream| Peer::of(&stream).map(|server| (stream, server))).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::panic::{catch_unwind, resume_unwind};
+
+    use super::*;
+
+    /// This process is the running server, so an early SIGTERM would end it.
+    #[test]
+    fn the_running_server_stays_until_the_zone_is_loaded() {
+        let dir = tempfile::tempdir().unwrap();
+        let listener = UnixListener::bind(dir.path().join(SOCKET_FILE)).unwrap();
+        std::thread::spawn(move || send(&listener.accept().unwrap().0, &[], &[]));
+        let zone = catch_unwind(|| take_over(dir.path(), |zone| resume_unwind(Box::new(zone.to_vec())))).unwrap_err();
+        assert_eq!(zone.downcast_ref::<Vec<u8>>().unwrap(), b"[]");
+    }
 }

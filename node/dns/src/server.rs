@@ -64,22 +64,23 @@ async fn run() -> io::Result<()> {
     // This raises the limit, before two sockets per pod and address arrive.
     let _files = skep_https::within_file_limit(usize::MAX, 1);
 
-    let (listener, inheritance) = handover::take_over(&options.dir)?;
-    listener.set_nonblocking(true)?;
-    let listener = UnixListener::from_std(listener)?;
     let file = ZoneFile::new(&options.dir);
     let zone = Arc::new(RwLock::new(Zone::new(options.domain.clone(), options.addresses.clone())));
+    let (listener, sockets) = handover::take_over(&options.dir, |snapshot| {
+        let snapshot: Vec<Change> = serde_json::from_slice(snapshot).unwrap_or_else(|_| file.load());
+        snapshot.into_iter().for_each(|change| apply(&zone, change));
+    })?;
+    listener.set_nonblocking(true)?;
+    let listener = UnixListener::from_std(listener)?;
     let mut resolver = Resolver::new(Arc::clone(&zone), options.stubs.clone());
     resolver.policy =
         options.pin_dir.as_deref().and_then(|dir| Policy::open(dir, options.fqdn_ttl_min_s)).map(Arc::new);
     let resolver = Arc::new(resolver);
-    let interfaces = Interfaces::new(options.addresses.clone(), Arc::clone(&resolver), inheritance.sockets);
+    let interfaces = Interfaces::new(options.addresses.clone(), Arc::clone(&resolver), sockets);
     if let Err(error) = control::start(&options.dir, Arc::clone(&interfaces.logs), Arc::clone(&resolver)) {
         tracing::warn!(%error, "failed to open the stats socket; DNS metrics are unavailable");
     }
     let mut server = Server { options, zone: Arc::clone(&zone), resolver, wanted, interfaces, upstreams: Vec::new() };
-    let snapshot: Vec<Change> = serde_json::from_slice(&{ inheritance.zone }).unwrap_or_else(|_| file.load());
-    snapshot.into_iter().for_each(|change| server.apply(change));
     server.check();
     let output = pipe::Sender::from_owned_fd(io::stdout().as_fd().try_clone_to_owned()?)?;
     tokio::select! {
@@ -91,6 +92,12 @@ async fn run() -> io::Result<()> {
     drop(listener);
     let _unfinished = tokio::time::timeout(DRAIN_TIMEOUT, server.interfaces.drain()).await;
     Ok(())
+}
+
+fn apply(zone: &RwLock<Zone>, change: Change) {
+    let mut zone = zone.write();
+    // A change affects only the names of its own objects.
+    let _logged = skep_supervisor::catch(|| zone.apply(change));
 }
 
 async fn report_pressure(resolver: Arc<Resolver>, mut daemon: pipe::Sender) -> Infallible {
@@ -123,7 +130,7 @@ impl Server {
     fn handle(&mut self, line: &str, file: &ZoneFile) {
         match serde_json::from_str(line) {
             Ok(Input::Zone(change)) => {
-                self.apply(change);
+                apply(&self.zone, change);
                 file.mark_changed();
             }
             Ok(Input::Interfaces(interfaces)) => {
@@ -133,12 +140,6 @@ impl Server {
             // The daemon died while it wrote the line.
             Err(error) => tracing::warn!(%error, "ignoring a malformed line from the daemon"),
         }
-    }
-
-    fn apply(&self, change: Change) {
-        let mut zone = self.zone.write();
-        // A change affects only the names of its own objects.
-        let _logged = skep_supervisor::catch(|| zone.apply(change));
     }
 
     fn hand_over(&self, stream: UnixStream) {
