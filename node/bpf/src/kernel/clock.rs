@@ -2,15 +2,20 @@
 
 use skep_abi::CT_TICK_BITS;
 
-pub(crate) fn now_ns() -> u64 {
+fn read_ns(clock: libc::clockid_t) -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the buffer is a valid timespec, which the call fills.
-    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut time) };
+    unsafe { libc::clock_gettime(clock, &raw mut time) };
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
+pub(crate) fn now_ns() -> u64 {
+    read_ns(libc::CLOCK_MONOTONIC)
+}
+
+/// For deadlines. Programs compare them with the coarse clock, which is some milliseconds behind.
 pub(crate) fn now_s() -> u32 {
-    (now_ns() / 1_000_000_000) as u32
+    (read_ns(libc::CLOCK_MONOTONIC_COARSE) / 1_000_000_000) as u32
 }
 
 /// A time in the unit of the connection table.

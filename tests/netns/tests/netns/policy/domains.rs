@@ -1,7 +1,7 @@
 //! Domain names as peers: what the programs do with the answers that the DNS server records.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 use skep_abi::Metric;
@@ -53,9 +53,14 @@ fn a_resolved_address_is_allowed_for_its_ttl_and_its_connections_stay() {
     let row = || kernel.resolved().unwrap().remove(0);
     assert_eq!((row().name.as_str(), row().patterns.concat().as_str()), ("a.b.example.net", "*.example.net"));
 
-    wait_until("the end of the TTL", WITHIN, || Ok(row().ttl_s == 0)).unwrap();
-    there_and_back(&mut open, 1_000);
+    wait_until("the TTL's last second", WITHIN, || Ok(row().ttl_s <= 1)).unwrap();
+    // Without a pause: what is shown as expired must be denied at once.
+    let started = Instant::now();
+    while row().ttl_s > 0 {
+        assert!(started.elapsed() < WITHIN, "the TTL does not end");
+    }
     assert_denied(&stage, 0);
+    there_and_back(&mut open, 1_000);
     // Any change has the open connection evaluated again.
     stage.set_pod("z", "c", json!({"pod": "other"}));
     stage.write();
