@@ -114,7 +114,11 @@ impl Stage {
     fn enforce(&self, kind: &str, spec: &str) -> Result<()> {
         let (version, kind) = kind.split_once(' ').context("no version")?;
         self.0.apply(&format!("apiVersion: {version}\nkind: {kind}\nmetadata: {{name: test}}\nspec: {{{spec}}}"))?;
-        // This waits for all earlier changes too.
+        self.wait_for_nodes()
+    }
+
+    /// Waits until the nodes have applied all changes so far, of any object.
+    fn wait_for_nodes(&self) -> Result<()> {
         self.0.fleet.skep(&["net", "wait", "service", "default/wiki"]).map(drop)
     }
 
@@ -142,6 +146,7 @@ fn a_connection_wakes_a_service_unless_a_policy_denies_it() -> Result<()> {
 
     stage.kubectl(r#"patch service wiki -p {"spec":{"type":"NodePort"}}"#)?;
     let node_port = stage.kubectl("get service wiki -o jsonpath={.spec.ports[0].nodePort}")?;
+    stage.wait_for_nodes()?;
     for port in [node_port.as_str(), "80"] {
         stage.wait_asleep()?;
         let url = format!("http://{}:{port}/name", fleet.address(&fleet.nodes()[0])?);
@@ -153,7 +158,7 @@ fn a_connection_wakes_a_service_unless_a_policy_denies_it() -> Result<()> {
     stage
         .kubectl(r#"patch deployment wiki -p {"spec":{"replicas":2,"template":{"spec":{"schedulerName":"none"}}}}"#)?;
     stage.kubectl("annotate service wiki service.skep.io/wake-timeout-seconds=2")?;
-    fleet.skep(&["net", "wait", "service", "default/wiki"])?;
+    stage.wait_for_nodes()?;
     let error = stage.get(2, &ip).unwrap_err().to_string();
     assert!(error.contains("refused"), "{error}");
     stage.wait_for_event("WakeTimedOut")?;
@@ -173,9 +178,11 @@ fn a_connection_that_any_kind_of_policy_denies_is_reported_and_wakes_nothing() -
     let nodes = fleet.nodes();
     stage.0.apply(GATEWAY)?;
     stage.wait_asleep()?;
-    let before = stage.generation()?;
     for (client, kind, spec) in DENIALS {
         stage.enforce(kind, spec)?;
+        // The previous round's last SYN may have come between the two policies.
+        stage.wait_asleep()?;
+        let before = stage.generation()?;
         let flows = Lines::of(fleet.on_node(&nodes[0], "skep")?.args(["net", "flows", "--service", "default/wiki"]))?;
         wait_until(&format!("a denial by {spec}"), TIMEOUT, || {
             stage.run(client, &format!("timeout 0.9 busybox wget -q -O - http://{ip}/"))?;
@@ -213,18 +220,21 @@ fn datagrams_keep_a_service_awake_unless_a_policy_drops_them() -> Result<()> {
     stage.pin(1)?;
     // Nothing answers at this port.
     stage.kubectl(r#"patch service wiki -p {"spec":{"ports":[{"name":"log","port":514,"protocol":"UDP"}]}}"#)?;
-    stage.kubectl("annotate --overwrite service wiki service.skep.io/idle-seconds=3")?;
+    stage.kubectl("annotate --overwrite service wiki service.skep.io/idle-seconds=8")?;
     let send = format!("while :; do echo >/dev/udp/{ip}/514; sleep 0.2; done 2>/dev/null");
     let mut sender = shell(&stage.0, &stage.0.fleet.nodes()[0], Some("client-0"))?;
     let _sender = Lines::of(sender.args(["-c", &send]))?;
     let condition = "jsonpath={.status.conditions[?(@.type=='Asleep')]}";
+    stage.0.wait_for(&["service", "wiki", "-o", condition], |text| text.contains("Awake"))?;
+    // A node that lacks the endpoint asks for a wake again, which renews the condition.
+    stage.wait_for_nodes()?;
     let awake = stage.0.wait_for(&["service", "wiki", "-o", condition], |text| text.contains("Awake"))?;
 
     // Another Service sleeps after three times the idle time.
     stage.0.apply(
-        &EXAMPLE.replace("wiki", "clock").replace("\"60\"", "\"9\"").replace("[serve]", "[serve, --drain-ms=0]"),
+        &EXAMPLE.replace("wiki", "clock").replace("\"60\"", "\"24\"").replace("[serve]", "[serve, --drain-ms=0]"),
     )?;
-    stage.kubectl("wait --for=condition=Asleep service/clock --timeout=60s")?;
+    stage.kubectl("wait --for=condition=Asleep service/clock --timeout=120s")?;
     assert_eq!(stage.kubectl(&format!("get service wiki -o {condition}"))?, awake);
     stage.0.apply(POLICY)?;
     stage.wait_asleep()

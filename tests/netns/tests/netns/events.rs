@@ -10,6 +10,7 @@ use skep_bpf::{
 };
 use skep_netmodel::Protocol;
 use skep_netns::{NODE, POD_PORT, World, ask_udp, call_tcp, cluster_ip, node_port, service, udp_socket};
+use socket2::{Domain, Socket, Type};
 
 const VIP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 10), 80);
 const DNS: SocketAddrV4 = SocketAddrV4::new(*VIP.ip(), 53);
@@ -233,12 +234,11 @@ fn retransmits_count_for_the_service() {
     // When the queue has room again, a second SYN makes the connection. Its latency has the time
     // between the two.
     drop(streams);
-    let accept = std::thread::spawn(move || {
-        std::thread::sleep(Duration::from_millis(500));
-        [listener.accept().unwrap(), listener.accept().unwrap()]
-    });
-    world.pods[0].netns.enter(|| TcpStream::connect_timeout(&slow.into(), Duration::from_secs(20)).unwrap()).unwrap();
-    accept.join().unwrap();
+    let open = || Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None);
+    let late = world.pods[0].netns.enter(open).unwrap().unwrap();
+    assert_eq!(late.connect(&slow.into()).unwrap_err().raw_os_error(), Some(libc::EINPROGRESS));
+    std::thread::sleep(Duration::from_millis(500));
+    let _accepted = [listener.accept().unwrap(), listener.accept().unwrap()];
     let rows = world.datapath().inspect().service_stats().unwrap();
     let row = rows.iter().find(|row| row.service == "test/slow").unwrap();
     let slowest = row.latency.iter().rfind(|(_, count)| *count > 0).unwrap();

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
 
 use skep_abi::Metric;
 use skep_bpf::reconnect_udp_sockets;
@@ -75,8 +76,10 @@ fn on_each_path(cluster: &Cluster, check: impl Fn(&Netns, IpAddr)) {
 
 /// The servers that answer by TCP and by UDP.
 fn names(client: &Netns, ip: IpAddr, port: u16) -> [String; 2] {
-    let to = SocketAddr::new(ip, port);
-    let ((name, _, stream), socket) = (call_at(client, to).unwrap(), datagrams_at(client, 0, to));
+    // A reused port would continue an earlier flow, with its backend.
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(21_000);
+    let (own_port, to) = (NEXT_PORT.fetch_add(1, Ordering::Relaxed), SocketAddr::new(ip, port));
+    let ((name, _, stream), socket) = (call_at(client, to).unwrap(), datagrams_at(client, own_port, to));
     assert_eq!([stream.peer_addr().unwrap(), socket.peer_addr().unwrap()], [to; 2]);
     [name, ask(&socket).unwrap().0]
 }
