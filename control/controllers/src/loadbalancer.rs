@@ -25,7 +25,6 @@ use crate::context::{Context, normal, now, report, warning};
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects};
 
-pub(crate) use self::choose::REQUESTED;
 pub(crate) use self::pool::LoadBalancerIPPool;
 pub use self::pool::definition;
 

@@ -28,10 +28,33 @@ const REMOVED_BACKENDS: &str = "service.skep.io/removed-backends";
 const OUTLIER_DETECTION: &str = "service.skep.io/outlier-detection";
 /// Annotation of a Service: a number of seconds.
 const SLOW_START: &str = "service.skep.io/slow-start-seconds";
+/// Annotation of a Service: the load balancer addresses that it asks for, separated by commas.
+pub const LOAD_BALANCER_IPS: &str = "service.skep.io/load-balancer-ips";
+/// Annotation of a Service: those with the same value may share an address, if their ports differ.
+pub const SHARING_KEY: &str = "service.skep.io/load-balancer-sharing-key";
 /// Annotation of a Pod: its weight in all its Services.
 pub const WEIGHT: &str = "service.skep.io/weight";
 /// Annotation of an EndpointSlice: the weights of its endpoints, as `ADDRESS=WEIGHT,...`.
 pub const WEIGHTS: &str = "service.skep.io/weights";
+
+/// The prefix of all these annotations.
+pub const PREFIX: &str = "service.skep.io/";
+/// All annotations that have an effect on a Service.
+pub const SERVICE_ANNOTATIONS: [&str; 13] = [
+    BACKUP,
+    FORWARDING_MODE,
+    sleep::IDLE,
+    ALGORITHM,
+    LOAD_BALANCER_IPS,
+    SHARING_KEY,
+    OUTLIER_DETECTION,
+    PORT_RANGES,
+    PREFER,
+    REMOVED_BACKENDS,
+    sleep::TARGET,
+    SLOW_START,
+    sleep::WAKE_TIMEOUT,
+];
 
 /// The weight of a backend that has no annotation.
 pub const WEIGHT_DEFAULT: u16 = 100;

@@ -15,7 +15,6 @@ use super::listeners::{self, Parent, Summary, Transport};
 use super::routes::RouteKind;
 use super::write::{Write, changed, plan_part};
 use super::{forwarding, frontend, listener_set};
-use crate::loadbalancer::REQUESTED;
 use crate::objects::{ObjectKey, name};
 use crate::owner::controller_reference;
 
@@ -150,7 +149,7 @@ fn exposure_without_ports(gateway: &Gateway) -> Exposure {
     // Longer names are not valid label values.
     labels.extend((name(gateway).len() <= 63).then(|| (format!("{GROUP}/gateway-name"), name(gateway).to_owned())));
     let requested = requested_addresses(gateway).join(",");
-    annotations.extend((!requested.is_empty()).then(|| (REQUESTED.to_owned(), requested)));
+    annotations.extend((!requested.is_empty()).then(|| (skep_balancing::LOAD_BALANCER_IPS.to_owned(), requested)));
     let owner = Some(OwnerReference { block_owner_deletion: None, ..controller_reference(gateway) });
     Exposure { owner, labels, annotations, ..Exposure::default() }
 }

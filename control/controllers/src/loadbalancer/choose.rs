@@ -5,14 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
+use skep_balancing::{LOAD_BALANCER_IPS, SHARING_KEY};
 
 use super::pool::LoadBalancerIPPool;
 use crate::objects::{namespace, uid};
-
-/// Addresses that a Service asks for, separated by commas.
-pub(crate) const REQUESTED: &str = "service.skep.io/load-balancer-ips";
-/// Services with the same value may have the same address, if their ports differ.
-const SHARED: &str = "service.skep.io/load-balancer-sharing-key";
 
 /// The addresses of a Service.
 #[derive(Debug, PartialEq)]
@@ -67,7 +63,8 @@ pub(super) fn choose(
     let spec = service.spec.clone().unwrap_or_default();
     let current: Vec<_> = addresses(service).into_iter().filter(|ip| is_offered(ip) && is_free(ip)).collect();
 
-    let requested = annotation(service, REQUESTED).or(spec.load_balancer_ip.as_deref().filter(|ip| !ip.is_empty()));
+    let requested =
+        annotation(service, LOAD_BALANCER_IPS).or(spec.load_balancer_ip.as_deref().filter(|ip| !ip.is_empty()));
     let mut choice = Choice { given: Vec::new(), missing: None };
     if let Some(requested) = requested {
         for text in requested.split(',').map(str::trim) {
@@ -133,8 +130,8 @@ fn conflict(service: &Service, other: &Service) -> Option<&'static str> {
                 || listed.iter().any(|(port, protocol)| protocol == it.protocol && it.range.contains(*port))
         })
     };
-    let key = annotation(service, SHARED);
-    if key.is_none() || key != annotation(other, SHARED) {
+    let key = annotation(service, SHARING_KEY);
+    if key.is_none() || key != annotation(other, SHARING_KEY) {
         Some("another Service, and they do not have the same sharing key")
     } else if is_local(service) || is_local(other) {
         // Their backends may be on different nodes, and only one node can announce an address.
@@ -218,14 +215,14 @@ mod tests {
     #[test]
     fn an_invalid_requested_address_changes_nothing() {
         let pools = [pool("a", json!({"addresses": ["192.0.2.0/29"]}))];
-        let typo = service("s", "192.0.2.4", json!({"/metadata/annotations": {REQUESTED: "192.0.2.4x"}}));
+        let typo = service("s", "192.0.2.4", json!({"/metadata/annotations": {LOAD_BALANCER_IPS: "192.0.2.4x"}}));
         assert_eq!(choose(&typo, &pools, &|_| Vec::new()).given, addresses(&typo));
     }
 
     #[test]
     fn port_ranges_share_an_address_unless_they_overlap() {
         let with = |port: u16, range: &str| {
-            let annotations = json!({SHARED: "k", skep_balancing::PORT_RANGES: format!("{port}={range}")});
+            let annotations = json!({SHARING_KEY: "k", skep_balancing::PORT_RANGES: format!("{port}={range}")});
             service(range, "", json!({"/metadata/annotations": annotations, "/spec/ports": [{"port": port}]}))
         };
         let others = [with(81, "200-299"), with(81, "199-299"), with(150, "200-299"), with(81, "1-99")];
@@ -235,9 +232,9 @@ mod tests {
     #[test]
     fn addresses_can_be_requested_and_shared() {
         let pools = [pool("a", json!({"addresses": ["192.0.2.0/29"]}))];
-        let asks = |ip: &str| service("a", "", json!({"/metadata/annotations": {REQUESTED: ip}}));
+        let asks = |ip: &str| service("a", "", json!({"/metadata/annotations": {LOAD_BALANCER_IPS: ip}}));
         assert_eq!(given(&pools, &[], &asks("192.0.2.4")).unwrap(), ["192.0.2.4"]);
-        let current = service("h", "192.0.2.4", json!({"/metadata/annotations": {SHARED: "k"}}));
+        let current = service("h", "192.0.2.4", json!({"/metadata/annotations": {SHARING_KEY: "k"}}));
         let others = std::slice::from_ref(&current);
         for (ip, why) in [
             ("192.0.2.4", "the same sharing key"),
@@ -249,7 +246,7 @@ mod tests {
             assert!(refusal.contains(why), "{refusal}");
         }
         let shares = |port: i32, policy: &str| {
-            let annotations = json!({REQUESTED: "192.0.2.4", SHARED: "k"});
+            let annotations = json!({LOAD_BALANCER_IPS: "192.0.2.4", SHARING_KEY: "k"});
             let more = json!({"/metadata/annotations": annotations, "/spec/ports": [{"port": port}],
                 "/spec/externalTrafficPolicy": policy});
             given(&pools, others, &service("s", "", more)).is_ok()
@@ -259,8 +256,8 @@ mod tests {
 
     #[test]
     fn namespaces_share_an_address_only_if_its_pool_lists_them() {
-        let current = [service("h", "192.0.2.4", json!({"/metadata/annotations": {SHARED: "k"}}))];
-        let more = json!({"/metadata/annotations": {SHARED: "k"}, "/metadata/namespace": "m", "/spec/ports": []});
+        let current = [service("h", "192.0.2.4", json!({"/metadata/annotations": {SHARING_KEY: "k"}}))];
+        let more = json!({"/metadata/annotations": {SHARING_KEY: "k"}, "/metadata/namespace": "m", "/spec/ports": []});
         for (namespaces, has, shares) in
             [(json!([]), "", false), (json!([]), "192.0.2.4", true), (json!(["m", "n"]), "", true)]
         {

@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::{Endpoints, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
+use skep_balancing::{PREFIX, SERVICE_ANNOTATIONS};
 
-use super::{each, has_annotation, is_set, those};
+use super::{WARNINGS_MAX, each, has_annotation, is_set, those};
 use crate::names;
 
 pub(crate) fn service(new: &Service, _: Option<&Service>) -> Vec<String> {
@@ -47,7 +48,17 @@ pub(crate) fn service(new: &Service, _: Option<&Service>) -> Vec<String> {
     found.extend(spec.load_balancer_ip.as_ref().and_then(|text| ip("spec.loadBalancerIP", text)));
     let ranges = each(&spec.load_balancer_source_ranges);
     found.extend(ranges.filter_map(|(i, text)| cidr(format_args!("spec.loadBalancerSourceRanges[{i}]"), text)));
+    found.extend(unknown_annotations(new));
     found
+}
+
+/// These are not rejected, because a later release may know them.
+fn unknown_annotations(service: &Service) -> impl Iterator<Item = String> {
+    let keys = service.metadata.annotations.iter().flatten().map(|(key, _)| key.as_str());
+    keys.filter(|key| key.starts_with(PREFIX) && !SERVICE_ANNOTATIONS.contains(key)).take(WARNINGS_MAX).map(|key| {
+        let known = SERVICE_ANNOTATIONS.map(|key| key.trim_start_matches(PREFIX)).join(", ");
+        format!("metadata.annotations[{key}]: ignored; a Service's annotations are {known}")
+    })
 }
 
 pub(crate) fn endpoints(new: &Endpoints, _: Option<&Endpoints>) -> Vec<String> {

@@ -96,3 +96,15 @@ fn other_kinds_get_upstreams_warnings() {
         ["spec.resources.requests[storage]: fractional byte value \"500m\" is invalid, must be an integer"]
     );
 }
+
+#[test]
+fn a_service_is_warned_of_annotations_that_are_not_documented_for_it() {
+    let warnings = |key: &str| on_create(service, json!({"metadata": {"annotations": {key: ""}}, "spec": {}}));
+    let page = include_str!("../../../../docs/reference/annotations.md");
+    let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
+    for (key, rest) in rows.filter(|(key, _)| key.starts_with(skep_balancing::PREFIX)) {
+        assert_eq!(warnings(key).is_empty(), rest.starts_with("Service"), "{key}");
+    }
+    let misspelt = warnings(skep_balancing::sleep::IDLE.trim_end_matches('s')).concat();
+    assert!(misspelt.contains("/idle-second]: ignored") && misspelt.contains(" idle-seconds, "), "{misspelt}");
+}
