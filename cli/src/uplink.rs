@@ -49,10 +49,9 @@ pub(crate) fn address_of(interface: &str) -> Result<IpAddr> {
     first.copied().with_context(|| format!("interface {interface} has no address: set one with --node-ip"))
 }
 
-/// The interface that has an address.
-pub(crate) fn owner_of(address: IpAddr) -> Option<String> {
-    let found = getifaddrs().ok()?.find(|interface| interface.address.as_ref().and_then(ip) == Some(address));
-    found.map(|interface| interface.interface_name)
+/// Whether an interface of this host has an address.
+pub(crate) fn is_own(address: IpAddr) -> bool {
+    getifaddrs().is_ok_and(|mut all| all.any(|interface| interface.address.as_ref().and_then(ip) == Some(address)))
 }
 
 /// Returns the new address of an interface, once it has replaced `own`.

@@ -7,7 +7,7 @@ found() { refused "$1" 'skep doctor' "^$2  *FAILED" "^Cause: .*$3" "^Fix: .*$4";
 healthy
 
 step "a program is detached"
-on b 'rm /sys/fs/bpf/skep/b/links/host_egress_*'
+on b 'rm /sys/fs/bpf/skep/b/links/host_egress_$(cat /sys/class/net/eth1/ifindex)'
 found b 'pod to outside' 'tc egress eth1' 'skep net verify --repair'
 on b 'skep net verify --repair --yes'
 
@@ -54,8 +54,8 @@ found b 'pod to Service' 'API server is down' 'skep status'
 found a 'pod to pods of b' 'b does not answer' 'skep status, on b'
 router ip link set dev a1 master lan
 
-step "the way out is an interface that Skep does not know"
-refused b 'skep doctor --outside 203.0.113.1:80' 'uses eth0' 'add eth0 to node.interface'
+step "a secondary interface as the way out is no fault"
+eventually on b 'skep doctor --outside 203.0.113.1:80'
 
 step "the daemon is stopped"
 on b 'systemctl stop skep-node'

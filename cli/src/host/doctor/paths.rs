@@ -105,7 +105,7 @@ impl<'a> ProbeContext<'a> {
                     "the cluster's DNS add-on does not answer",
                     "kubectl --namespace kube-system get pods",
                 ),
-                true if uplink::owner_of(server).is_none() => Diagnosis::new(
+                true if !uplink::is_own(server) => Diagnosis::new(
                     format!("the DNS server's address {server} was removed from the node"),
                     "skep restart",
                 ),
@@ -153,13 +153,8 @@ impl<'a> ProbeContext<'a> {
             );
         }
         Check::new(PATH, outcome.context(to), || {
-            let interface = probe::udp_to(to).ok().and_then(|socket| uplink::owner_of(socket.local_addr().ok()?.ip()));
             if send().is_err() {
                 Diagnosis::new(format!("the node itself does not reach {to}"), format!("ip route get {}", to.ip()))
-            } else if let Some(interface) = interface.filter(|interface| !self.options.interfaces.contains(interface)) {
-                let cause =
-                    format!("the route to {} uses {interface}, where pods' packets are not masqueraded", to.ip());
-                Diagnosis::new(cause, format!("add {interface} to node.interface, and run `skep restart`"))
             } else if let Some(prefix) = self.options.masquerade_except.iter().find(|prefix| prefix.contains(&to.ip()))
             {
                 let cause =
@@ -347,7 +342,7 @@ let port = self.options.tunnel_port;
         let text = fs::read_to_string(&self.options.resolv_conf).ok()?;
         let mut servers = skep_resolvconf::ResolvConf::parse(&text).addresses().into_iter();
         let is_outside =
-            |server: &IpAddr| !server.is_loopback() && uplink::owner_of(*server).is_none() && self.has_family(*server);
+            |server: &IpAddr| !server.is_loopback() && !uplink::is_own(*server) && self.has_family(*server);
         Some((servers.find(is_outside)?, DNS_PORT).into())
     }
 }

@@ -194,7 +194,7 @@ fn decode_error(packet: &[u8], from: IpAddr, port: u16) -> Option<Echo> {
 }
 
 /// A socket whose local address is the one that the routes choose for `to`.
-pub(super) fn udp_to(to: SocketAddr) -> Result<UdpSocket> {
+fn udp_to(to: SocketAddr) -> Result<UdpSocket> {
     let socket = UdpSocket::bind((any(to.ip()), 0))?;
     socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     socket.connect(to)?;
