@@ -99,7 +99,7 @@ conformance_packages="curl bind9-dnsutils netcat-openbsd openssl wget"
 # The cross compiler is for the architecture that this machine does not have. The emulator boots older kernels.
 if [ "$(uname -m)" = aarch64 ]; then foreign=x86-64 emulator=qemu-system-arm; else foreign=aarch64 emulator=qemu-system-x86; fi
 cross_packages="g++-$foreign-linux-gnu qemu-user-static"
-vm_packages="qemu-system-x86 qemu-system-arm qemu-user-static mmdebstrap e2fsprogs openssh-client curl dnsmasq-base tcpdump"
+vm_packages="qemu-system-x86 qemu-system-arm qemu-user-static mmdebstrap e2fsprogs openssh-client curl dnsmasq-base tcpdump jq"
 # The eBPF toolchain. Only needed to change the programs: the repository has the built objects.
 ebpf_packages="rustc-web cargo-web libstd-rust-web-dev-bpf llvm-22-dev libpolly-22-dev"
 # For the dashboard's browser tests, an HTTP proxy, the comparison with nginx, and for booting systemd in namespaces.

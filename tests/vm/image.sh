@@ -7,7 +7,7 @@ set -eu
 
 arch=$2 suite=$3
 packages=systemd,systemd-sysv,udev,dbus,kmod,initramfs-tools,zstd,openssh-server,iproute2,procps,curl,jq,socat
-packages=$packages,containerd,runc,apparmor,ca-certificates,e2fsprogs,wireguard-tools
+packages=$packages,containerd,runc,apparmor,ca-certificates,e2fsprogs,wireguard-tools,bpftool
 disabled=containerd
 if [ "$arch-$suite" = amd64-trixie ]; then
     # Firewalls and network managers are installed, but disabled.

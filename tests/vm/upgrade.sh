@@ -1,4 +1,4 @@
-# `skep upgrade --cluster` over SSH. tests/install.sh tests it from an earlier release, under load.
+# `skep upgrade --cluster` over SSH. tests/upgrade.sh tests it from an earlier release, under load.
 . tests/vm/lib.sh
 cluster
 
