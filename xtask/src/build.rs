@@ -129,6 +129,11 @@ pub(crate) fn link_statically(arch: Arch, profile: Profile, names: &[&str]) -> R
     let flags = [
         "-Ctarget-feature=+crt-static",
         &format!("-L{}", libraries.display()),
+        // Profilers need no debug information, and the unwind tables are smaller.
+        "-Cforce-frame-pointers=yes",
+        // With full RELRO, rustc calls other crates through the GOT. The linker restores it.
+        "-Crelro-level=partial",
+        "-Clink-arg=-Wl,-z,now",
         // Rust's own lld, because it folds identical functions and packs relocations.
         &format!("-Clink-arg=-B{}", sysroot.join(Arch::NATIVE.target()).join("bin/gcc-ld").display()),
         "-Clink-arg=-fuse-ld=lld",

@@ -15,6 +15,7 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
+use futures::future::BoxFuture;
 use http::{Request, Response};
 use skep_encryption::{Encryption, Store};
 use skep_registry::Registry;
@@ -95,6 +96,24 @@ impl ApiServer {
         options: Options,
         registry: Arc<Registry>,
         store: impl skep_store::Storage,
+    ) -> Result<Self, Error> {
+        Self::start_boxed(options, registry, Arc::new(store)).await
+    }
+
+    #[inline(never)]
+    fn start_boxed(
+        options: Options,
+        registry: Arc<Registry>,
+        store: Arc<dyn skep_store::Storage>,
+    ) -> BoxFuture<'static, Result<Self, Error>> {
+        // Boxed, so that it is compiled in this crate (ADR 361).
+        Box::pin(Self::start_unboxed(options, registry, store))
+    }
+
+    async fn start_unboxed(
+        options: Options,
+        registry: Arc<Registry>,
+        store: Arc<dyn skep_store::Storage>,
     ) -> Result<Self, Error> {
         let stop = CancellationToken::new();
         // A failed start leaves no tasks behind, so the caller can try again.

@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::routing::{any, get};
+use futures::future::BoxFuture;
 use hyper_util::service::TowerToHyperService;
 use skep_https::ServerTls;
 use skep_https::{Limits, within_file_limit};
@@ -88,13 +89,13 @@ impl Server {
     }
 
     /// Serves until `stop`. `tls` must require client certificates: every client has full access.
-    pub async fn serve(&self, listener: TcpListener, tls: impl Into<ServerTls>, stop: CancellationToken) {
+    #[inline(never)]
+    pub fn serve(&self, listener: TcpListener, tls: ServerTls, stop: CancellationToken) -> BoxFuture<'static, ()> {
         let service = TowerToHyperService::new(self.router.clone());
         let limits = Limits::new("etcd connections", within_file_limit(CONNECTIONS_MAX, 16));
-        skep_https::serve(listener, tls, Limits { trusts_certificates: true, ..limits }, stop, move |_| {
-            service.clone()
-        })
-        .await;
+        let limits = Limits { trusts_certificates: true, ..limits };
+        // Boxed, so that it is compiled in this crate (ADR 361).
+        Box::pin(skep_https::serve(listener, tls, limits, stop, move |_| service.clone()))
     }
 
     /// Serves on a Unix socket until `stop`, without TLS. Anyone who can open it has full access.

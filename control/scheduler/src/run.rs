@@ -14,6 +14,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
+use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{EventSource, Pod};
 use kube::Client;
 use parking_lot::Mutex;
@@ -156,7 +157,18 @@ enum Failure {
 ///
 /// # Errors
 /// The configuration is invalid. API failures are retried.
-pub async fn run(
+#[inline(never)]
+pub fn run(
+    client: Client,
+    informers: Informers,
+    options: Options,
+    stop: CancellationToken,
+) -> BoxFuture<'static, anyhow::Result<()>> {
+    // Boxed, so that it is compiled in this crate (ADR 361).
+    Box::pin(run_unboxed(client, informers, options, stop))
+}
+
+async fn run_unboxed(
     client: Client,
     informers: Informers,
     options: Options,

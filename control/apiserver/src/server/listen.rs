@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -68,7 +69,19 @@ impl ApiServer {
         self.serve_as(port.component, listener, tls.into(), stop).await
     }
 
-    async fn serve_as(
+    #[inline(never)]
+    fn serve_as(
+        &self,
+        component: Component,
+        listener: std::net::TcpListener,
+        tls: skep_https::ServerTls,
+        stop: CancellationToken,
+    ) -> BoxFuture<'_, Result<(), Error>> {
+        // Boxed, so that it is compiled in this crate (ADR 361).
+        Box::pin(self.serve_unboxed(component, listener, tls, stop))
+    }
+
+    async fn serve_unboxed(
         &self,
         component: Component,
         listener: std::net::TcpListener,

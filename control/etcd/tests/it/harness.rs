@@ -59,7 +59,7 @@ impl Served {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let (tls, stopped) = (mutual_tls(dir.path()), stop.clone());
-        tokio::spawn(async move { server.serve(listener, tls, stopped).await });
+        tokio::spawn(server.serve(listener, tls.into(), stopped));
         // The path tells `etcdctl` below where the certificates are.
         CERTIFICATES.lock().insert(port, dir.path().to_owned());
         Served { store, endpoint, secure: format!("https://localhost:{port}"), stop, _dir: dir }
