@@ -7,6 +7,7 @@ mod register;
 mod status;
 
 pub(crate) use lease::run as keep_lease;
+pub use lease::touch_lease;
 pub(crate) use machine::{MachineInfo, machine_usage, meminfo};
 pub(crate) use presence::run as watch_presence;
 pub use register::PodCidrTaken;

@@ -143,7 +143,8 @@ impl NodeNetwork {
         options.nat_ports = self.options.snat_ports.clone().unwrap_or(options.nat_ports);
         options.node_ports = self.options.node_ports.clone().unwrap_or(options.node_ports);
         options.addresses.clone_from(&self.options.node_ips);
-        Datapath::open(&options).context("start the datapath")
+        // The verifier takes seconds, and a machine with one CPU has no other worker.
+        tokio::task::block_in_place(|| Datapath::open(&options)).context("start the datapath")
     }
 
     /// Closes the node's sockets. The DNS server and everything in the kernel stay.

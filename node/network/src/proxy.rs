@@ -132,7 +132,8 @@ impl ProxyOptions {
         options.sizes.by_name = self.map_sizes;
         options.nat_ports = self.snat_ports.clone().unwrap_or(options.nat_ports);
         options.node_ports = self.node_ports.clone().unwrap_or(options.node_ports);
-        Datapath::open(&options).context("start the datapath")
+        // The verifier takes seconds, and a machine with one CPU has no other worker.
+        tokio::task::block_in_place(|| Datapath::open(&options)).context("start the datapath")
     }
 }
 

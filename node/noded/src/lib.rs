@@ -14,6 +14,7 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
+mod heartbeat;
 mod host_paths;
 mod inhibitor;
 mod kube_proxy;
@@ -81,6 +82,7 @@ pub async fn run(
     options.validate()?;
     let cgroups = preflight::check(options.outside_runtime.is_none())?;
     let _lock = Lock::acquire(&options.state_dir)?;
+    let heartbeat = heartbeat::while_starting(&options.state_dir, &options.name, &client);
     if options.pod_cidrs.is_empty() {
         let kubelet = kubelet_options(&options, PathBuf::new());
         let file = options.state_dir.join("cni/ranges");
@@ -107,6 +109,10 @@ pub async fn run(
         () = stop.cancelled() => Ok(false),
         started = node.start(&client) => started.map(|()| true),
     };
+    drop(heartbeat);
+    if matches!(started, Ok(true)) {
+        heartbeat::set_started(&options.state_dir);
+    }
     let served = match started {
         Ok(true) => tokio::select! {
             served = serve(&node, &options, (client, transport), credentials, shutdown.clone(), &parts) => served,
@@ -120,6 +126,7 @@ pub async fn run(
         node.release().await;
         return served;
     }
+    heartbeat::take_started(&options.state_dir);
     let ended = node.tear_down().await.context("stop the node");
     drop(inhibitor);
     // If the daemon exited now, systemd might restart it.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference};
-use kube::api::{Api, PostParams};
+use kube::api::{Api, Patch, PatchParams, PostParams};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -44,6 +44,15 @@ pub(crate) async fn run(context: SharedContext, node_uid: watch::Receiver<String
             () = tokio::time::sleep(wait) => {}
         }
     }
+}
+
+/// Renews a node's existing Lease once, for a daemon whose kubelet does not run yet.
+///
+/// # Errors
+/// The request fails, or the node has no Lease.
+pub async fn touch_lease(client: &kube::Client, node: &str) -> Result<(), kube::Error> {
+    let patch = Patch::Merge(serde_json::json!({"spec": {"renewTime": MicroTime(Timestamp::now())}}));
+    Api::<Lease>::namespaced(client.clone(), NAMESPACE).patch(node, &PatchParams::default(), &patch).await.map(drop)
 }
 
 async fn renew(api: &Api<Lease>, node: &str, node_uid: &str, current: Option<Lease>) -> Result<Lease, kube::Error> {

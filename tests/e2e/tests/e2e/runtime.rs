@@ -58,7 +58,7 @@ fn a_node_waits_for_a_runtime_outside_and_outlasts_its_restart() -> Result<()> {
         std::thread::sleep(Duration::from_millis(100));
     }
     let containerd = start_containerd(&dir);
-    let test = starting.join().map_err(|_| anyhow!("the start panicked"))??;
+    let mut test = starting.join().map_err(|_| anyhow!("the start panicked"))??;
     let mut containerd = containerd?;
     ensure!(!state_dir(NODE).join("containerd").exists(), "the node has a runtime of its own");
 
@@ -78,6 +78,16 @@ fn a_node_waits_for_a_runtime_outside_and_outlasts_its_restart() -> Result<()> {
         test.cluster.kubectl(&[&["get"], &state[..]].concat()).is_ok_and(|state| state == "Failed 3")
     })?;
     test.cluster.kubectl(&["delete", "pod", "once"])?;
+
+    // A restarted daemon sends heartbeats, although it cannot finish its start without containerd.
+    test.cluster.kill()?;
+    containerd.stop()?;
+    test.cluster.restart()?;
+    let renewal = ["lease", NODE, "--namespace=kube-node-lease", "-o", "jsonpath={.spec.renewTime}"];
+    let before = test.cluster.kubectl(&[&["get"], &renewal[..]].concat())?;
+    test.wait_for(&renewal, |time| time != before)?;
+    containerd = start_containerd(&dir)?;
+    test.wait_until("the daemon to start", || state_dir(NODE).join("run/started").exists())?;
 
     let planted = state_dir(NODE).join("pods/planted");
     fs::create_dir(&planted)?;
