@@ -50,7 +50,7 @@ pub(super) static BENCHMARKS: [Benchmark; 10] = [
         name: "scheduler",
         title: "The scheduler",
         peer: Some("kube-scheduler"),
-        flags: "--sizes 1000:10000 --rounds 1 --seconds 35",
+        flags: "--sizes 1000:10000 --rounds 1 --seconds 120",
         ..PLAIN
     },
     Benchmark { name: "node", title: "The node", peer: Some("kubelet"), has_pods: true, ..PLAIN },

@@ -69,7 +69,7 @@ fn outdated(root: &Path) -> Result<Vec<(PathBuf, String)>> {
         let rows: String = runs.iter().map(|(benchmark, run)| headlines(benchmark, run)).collect();
         let text = format!(
             "{}| Benchmark | Measurement | Skep | Best peer | Its result | Ratio |\n|---|---|--:|---|--:|--:|\n{rows}\n\
-             Bold ratios are where Skep loses, and each benchmark's largest loss is included. All hosts were network\n\
+             Bold ratios are where Skep loses. `kube-proxy-1ns` has a `minSyncPeriod` of 1 ns. All hosts were network\n\
              namespaces on one machine with {} CPUs. See [all results]({PAGE}) and their method.\n{build}",
             plot.unwrap_or_default(),
             dispatch.host.cpus
@@ -108,9 +108,15 @@ fn headlines(benchmark: &Benchmark, run: &Results) -> String {
     }
     let worst = all.iter().filter(|contest| contest.deficit > 1.0).max_by(|a, b| a.deficit.total_cmp(&b.deficit));
     if let Some(worst) = worst.filter(|worst| shown.iter().all(|(_, contest)| contest != worst)) {
-        shown.push((format!("`{}` {}", worst.ours.metric, describe(&worst.ours.settings)), worst));
+        shown.push((loss_label(worst), worst));
     }
     shown.iter().map(|(label, it)| format!("| {} | {label} | {} |\n", benchmark.title, it.cells.join(" | "))).collect()
+}
+
+fn loss_label(loss: &Contest) -> String {
+    let settings = describe(&loss.ours.settings);
+    let settings = if settings.is_empty() { settings } else { format!(" (`{settings}`)") };
+    format!("Largest loss: {}{settings}", loss.ours.metric.replace('_', " "))
 }
 
 /// A file with `text` between its marks.
@@ -161,7 +167,7 @@ mod tests {
         measure(root, "api", "sha256:b");
         write(root).unwrap();
         let rows = "| The API server | Creates | 8/s | peer | 2/s | 4.000 |\n\
-                    | The API server | `get_rate`  | 1/s | peer | 2/s | **0.500** |\n\n";
+                    | The API server | Largest loss: get rate | 1/s | peer | 2/s | **0.500** |\n\n";
         assert!(text("README.md").contains(rows), "{}", text("README.md"));
     }
 }
