@@ -19,13 +19,12 @@ const MESSAGE_BYTES_MAX: usize = 256 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// Nothing listens on the socket.
-    #[error("cannot connect to a node on {socket}")]
+    #[error("cannot connect to a node on {socket}: {cause}")]
     Unreachable {
         /// The socket's path.
         socket: String,
-        /// The error of the connection.
-        #[source]
-        source: tonic::transport::Error,
+        /// The root cause. tonic's chain of errors repeats it three times.
+        cause: String,
     },
 }
 
@@ -35,7 +34,11 @@ pub enum ClientError {
 /// # Errors
 /// Nothing listens on the socket.
 pub async fn connect(socket: &Path) -> Result<InspectClient<Channel>, ClientError> {
-    let unreachable = |source| ClientError::Unreachable { socket: socket.display().to_string(), source };
+    let unreachable = |error: tonic::transport::Error| {
+        let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
+        let cause = causes.last().map(ToString::to_string).unwrap_or_default();
+        ClientError::Unreachable { socket: socket.display().to_string(), cause }
+    };
     let endpoint = Endpoint::from_shared(format!("unix:{}", socket.display())).map_err(unreachable)?;
     let endpoint = endpoint.http2_keep_alive_interval(Duration::from_secs(1)).keep_alive_timeout(PING_TIMEOUT);
     let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).connect().await.map_err(unreachable)?;
@@ -54,4 +57,18 @@ pub async fn fetch<T: DeserializeOwned>(
     let query = query.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     let reply = client.clone().get(GetRequest { noun: noun.to_owned(), query }).await?.into_inner();
     serde_json::from_str(&reply.json).map_err(|error| Status::internal(format!("decode {noun}: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_error_names_its_cause_once() {
+        let error = connect(Path::new("/nonexistent")).await.unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "cannot connect to a node on /nonexistent: No such file or directory (os error 2)"
+        );
+    }
 }
