@@ -79,6 +79,11 @@ fn a_node_waits_for_a_runtime_outside_and_outlasts_its_restart() -> Result<()> {
     })?;
     test.cluster.kubectl(&["delete", "pod", "once"])?;
 
+    let planted = state_dir(NODE).join("pods/planted");
+    fs::create_dir(&planted)?;
+    assert!(test.cluster.leaks()?.contains(&planted.display().to_string()));
+    fs::remove_dir(planted)?;
+
     // A restarted daemon sends heartbeats, although it cannot finish its start without containerd.
     test.cluster.kill()?;
     containerd.stop()?;
@@ -89,10 +94,6 @@ fn a_node_waits_for_a_runtime_outside_and_outlasts_its_restart() -> Result<()> {
     containerd = start_containerd(&dir)?;
     test.wait_until("the daemon to start", || state_dir(NODE).join("run/started").exists())?;
 
-    let planted = state_dir(NODE).join("pods/planted");
-    fs::create_dir(&planted)?;
-    assert!(test.cluster.leaks()?.contains(&planted.display().to_string()));
-    fs::remove_dir(planted)?;
     drop(test);
     containerd.stop()?;
     remove(NODE, &skep()?)
