@@ -22,7 +22,10 @@ use crate::client::{self, Client};
 use crate::process::Process;
 use crate::v1;
 
-const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// A containerd that was already running, and does not answer within this time, is replaced.
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(30);
+/// After a power failure, containerd first cleans up every container. A restart only delays that.
+const START_TIMEOUT: Duration = Duration::from_mins(5);
 const READY_INTERVAL: Duration = Duration::from_millis(50);
 const STOP_GRACE: Duration = Duration::from_secs(10);
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
@@ -246,7 +249,7 @@ impl Drop for Containerd {
 async fn adopt(launch: &Arc<Launch>, client: &Client) -> Result<Option<Process>, ContainerdError> {
     let Some(process) = launch.recorded()? else { return Ok(None) };
     if launch.config_is_current() {
-        match wait_ready(launch, client, &process).await {
+        match wait_ready(launch, client, &process, ADOPT_TIMEOUT).await {
             Ok(()) => return Ok(Some(process)),
             Err(error) => tracing::warn!(pid = process.pid(), %error, "replacing the containerd of an earlier daemon"),
         }
@@ -261,14 +264,19 @@ async fn adopt(launch: &Arc<Launch>, client: &Client) -> Result<Option<Process>,
 async fn start_and_wait(launch: &Launch, client: &Client) -> Result<Process, ContainerdError> {
     launch.write_config()?;
     let process = launch.spawn()?;
-    if let Err(error) = wait_ready(launch, client, &process).await {
+    if let Err(error) = wait_ready(launch, client, &process, START_TIMEOUT).await {
         let _ = process.terminate(STOP_GRACE);
         return Err(error);
     }
     Ok(process)
 }
 
-async fn wait_ready(launch: &Launch, client: &Client, process: &Process) -> Result<(), ContainerdError> {
+async fn wait_ready(
+    launch: &Launch,
+    client: &Client,
+    process: &Process,
+    timeout: Duration,
+) -> Result<(), ContainerdError> {
     let not_ready = |reason: String| ContainerdError::NotReady {
         reason,
         log: launch.log_path().to_owned(),
@@ -285,7 +293,7 @@ async fn wait_ready(launch: &Launch, client: &Client, process: &Process) -> Resu
         };
         match answer {
             Ok(_) => return Ok(()),
-            Err(error) if began.elapsed() > READY_TIMEOUT => return Err(not_ready(error.to_string())),
+            Err(error) if began.elapsed() > timeout => return Err(not_ready(error.to_string())),
             Err(_) => tokio::time::sleep(READY_INTERVAL).await,
         }
     }
