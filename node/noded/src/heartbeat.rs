@@ -3,6 +3,7 @@
 //! Loading the programs and importing images can take longer than the control plane waits for a
 //! heartbeat. It would then remove the node's pods from their Services, although they still run.
 
+use std::convert::Infallible;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -31,9 +32,16 @@ pub(crate) fn while_starting(state_dir: &Path, node: &str, client: &kube::Client
     take_started(state_dir).then(|| AbortOnDropHandle::new(tokio::spawn(bounded)))
 }
 
+/// Records the start once the kubelet has run for a while, so that a crash loop does not count.
+pub(crate) async fn while_serving(state_dir: &Path) -> Infallible {
+    sleep(INTERVAL).await;
+    set_started(state_dir);
+    std::future::pending().await
+}
+
 /// Records that the node has started in this boot.
-pub(crate) fn set_started(state_dir: &Path) {
-    if let Err(error) = boot_id().and_then(|id| fs::write(marker(state_dir), id)) {
+fn set_started(state_dir: &Path) {
+    if let Err(error) = boot_id().and_then(|id| skep_durable::write(&marker(state_dir), &id, 0o600)) {
         tracing::warn!(%error, "failed to record the start; a slow restart will make the node NotReady");
     }
 }

@@ -110,13 +110,11 @@ pub async fn run(
         started = node.start(&client) => started.map(|()| true),
     };
     drop(heartbeat);
-    if matches!(started, Ok(true)) {
-        heartbeat::set_started(&options.state_dir);
-    }
     let served = match started {
         Ok(true) => tokio::select! {
             served = serve(&node, &options, (client, transport), credentials, shutdown.clone(), &parts) => served,
             never = begin_end(&mut inhibitor) => never,
+            never = heartbeat::while_serving(&options.state_dir) => match never {},
         },
         Ok(false) => Ok(()),
         Err(error) => Err(error),

@@ -85,6 +85,8 @@ fn a_node_waits_for_a_runtime_outside_and_outlasts_its_restart() -> Result<()> {
     fs::remove_dir(planted)?;
 
     // A restarted daemon sends heartbeats, although it cannot finish its start without containerd.
+    let has_started = || state_dir(NODE).join("run/started").exists();
+    test.wait_until("the record of the start", has_started)?;
     test.cluster.kill()?;
     containerd.stop()?;
     test.cluster.restart()?;
@@ -92,7 +94,7 @@ fn a_node_waits_for_a_runtime_outside_and_outlasts_its_restart() -> Result<()> {
     let before = test.cluster.kubectl(&[&["get"], &renewal[..]].concat())?;
     test.wait_for(&renewal, |time| time != before)?;
     containerd = start_containerd(&dir)?;
-    test.wait_until("the daemon to start", || state_dir(NODE).join("run/started").exists())?;
+    test.wait_until("the daemon to start", has_started)?;
 
     drop(test);
     containerd.stop()?;
