@@ -142,7 +142,11 @@ pub(crate) fn link_statically(arch: Arch, profile: Profile, names: &[&str]) -> R
     let mut command = profile.cargo_build_with(Library::Released(arch))?;
     command.args(["--target", &target]).args(names.iter().flat_map(|name| ["--bin", name]));
     command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\u{1f}"));
-    command.env(format!("CARGO_TARGET_{}_LINKER", target.to_uppercase().replace('-', "_")), arch.tool("gcc"));
+    // Cargo would apply a native linker to procedural macros too. Both architectures share those,
+    // so each build would invalidate the other.
+    if arch != Arch::NATIVE {
+        command.env(format!("CARGO_TARGET_{}_LINKER", target.to_uppercase().replace('-', "_")), arch.tool("gcc"));
+    }
     if arch == Arch::Arm64 {
         // jemalloc aborts on a kernel with larger pages than it was built for. This covers 64 KiB.
         command.env("AARCH64_UNKNOWN_LINUX_GNU_JEMALLOC_SYS_WITH_LG_PAGE", "16");
