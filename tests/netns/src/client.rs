@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use nix::sys::socket::sockopt::{Linger, ReuseAddr};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, setsockopt, socket};
-use skep_testkit::Netns;
-use skep_topology::POD_PORT;
+use skep_abi::Metric;
+use skep_testkit::{Netns, wait_until};
+use skep_topology::{Member, POD_PORT};
 
 /// Timeout for replies.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -106,6 +107,18 @@ pub fn datagrams_at(from: &Netns, own_port: u16, to: SocketAddr) -> UdpSocket {
     socket.set_read_timeout(Some(REPLY_TIMEOUT)).expect("set a timeout");
     from.enter(|| socket.connect(to)).expect("enter the namespace").expect("connect");
     socket
+}
+
+/// Sends a datagram, and waits until the node has dropped it. It may arrive after `send` has
+/// returned: it can wait for neighbor discovery, or for ksoftirqd.
+///
+/// # Panics
+/// The node does not count exactly one drop for this `reason`.
+pub fn assert_dropped(node: &Member, reason: Metric, socket: &UdpSocket) {
+    let (before, what) = (node.counter(reason), format!("{reason:?} to {:?}", socket.peer_addr()));
+    socket.send(b"who").expect("send");
+    wait_until(&what, REPLY_TIMEOUT, || Ok(node.counter(reason) > before)).expect("a drop");
+    assert_eq!(node.counter(reason) - before, 1, "{what}");
 }
 
 /// Sends a datagram to a server. Returns its name, and the client's address as the server saw it.

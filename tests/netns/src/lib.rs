@@ -25,7 +25,7 @@ mod world;
 
 pub use budget::{Budget, budgets};
 pub use churn::{Churn, Churned};
-pub use client::{ask, call, call_at, call_from, call_often, datagrams, datagrams_at, there_and_back};
+pub use client::{ask, assert_dropped, call, call_at, call_from, call_often, datagrams, datagrams_at, there_and_back};
 pub use crafted::Crafted;
 pub use plant::{
     delete_element, detach, drop_all, forget_flows, let_all_connect, rewriter, write_element, xdp_pass_all,

@@ -7,8 +7,8 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use skep_abi::Metric;
 use skep_netmodel::RoutingMode::{Native, Vxlan};
 use skep_netns::{
-    Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, call, call_from, call_often, datagrams, datagrams_at,
-    forget_flows, moved, there_and_back,
+    Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, assert_dropped, call, call_from, call_often, datagrams,
+    datagrams_at, forget_flows, moved, there_and_back,
 };
 use skep_testkit::Netns;
 use socket2::{Domain, Socket};
@@ -82,9 +82,7 @@ fn without_a_free_port_a_flow_is_dropped_and_counted() {
     let sockets: Vec<UdpSocket> = (0..4).map(|_| datagrams(&pod.netns, 0, OUTSIDE)).collect();
     sockets.iter().for_each(|socket| drop(ask(socket).unwrap()));
     let fifth = datagrams(&pod.netns, 0, OUTSIDE);
-    let (sent, dropped) = moved(node, Metric::DropNatPorts, || fifth.send(b"who"));
-    sent.unwrap();
-    assert_eq!(dropped, 1);
+    assert_dropped(node, Metric::DropNatPorts, &fifth);
     // Towards another port of the host outside, all source ports are free.
     let (_, dropped) = moved(node, Metric::DropNatPorts, || {
         let socket = datagrams(&pod.netns, 0, OUTSIDE);

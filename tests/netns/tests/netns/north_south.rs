@@ -9,8 +9,8 @@ use skep_abi::Metric;
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
 use skep_netmodel::{Backend, Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
 use skep_netns::{
-    Cluster, Member, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, backend, call_at, call_often, datagrams_at, moved,
-    node_port, service, there_and_back,
+    Cluster, Member, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, assert_dropped, backend, call_at, call_often,
+    datagrams_at, moved, node_port, service, there_and_back,
 };
 
 const PORT: u16 = 30_080;
@@ -172,9 +172,7 @@ fn where_all_backends_are_elsewhere_packets_are_dropped_and_not_refused() {
     for family in 0..2 {
         for place in places(&cluster, 0, family) {
             let socket = datagrams_at(&cluster.outside, 0, place);
-            let (sent, dropped) = moved(node, Metric::DropNoLocalBackend, || socket.send(b"who"));
-            sent.unwrap();
-            assert_eq!(dropped, 1, "{place}");
+            assert_dropped(node, Metric::DropNoLocalBackend, &socket);
         }
     }
     assert_eq!(node.counter(Metric::Rejected), 0);
@@ -266,9 +264,7 @@ fn without_a_free_port_a_flow_is_dropped_and_counted() {
     let sockets: Vec<UdpSocket> = (0..4).map(|_| datagrams_at(&cluster.outside, 0, place)).collect();
     sockets.iter().for_each(|socket| drop(ask(socket).unwrap()));
     let fifth = datagrams_at(&cluster.outside, 0, place);
-    let (sent, dropped) = moved(node, Metric::DropNatPorts, || fifth.send(b"who"));
-    sent.unwrap();
-    assert_eq!(dropped, 1);
+    assert_dropped(node, Metric::DropNatPorts, &fifth);
     sockets.iter().for_each(|socket| drop(ask(socket).unwrap()));
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use skep_abi::Metric;
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
-use skep_netns::{Cluster, INTERFACE, POD_PORT, Server, Setup, ask, call, datagrams, moved};
+use skep_netns::{Cluster, INTERFACE, POD_PORT, Server, Setup, ask, assert_dropped, call, datagrams, moved};
 
 fn cluster(routing: RoutingMode) -> Cluster {
     Cluster::new(&Setup { routing, pods: 2, ..Setup::default() })
@@ -163,9 +163,7 @@ fn a_pod_sends_only_from_its_own_addresses() {
     let current = cluster.block_on(node.network.attachments());
     let mac = current.iter().find(|one| one.pod_name == pod.name).unwrap().host_mac.to_string();
     pod.netns.ip(&["neigh", "replace", "169.254.1.1", "lladdr", &mac, "dev", "eth0", "nud", "permanent"]).unwrap();
-    let (sent, dropped) = moved(node, Metric::DropSpoofed, || socket.send(b"who"));
-    sent.unwrap();
-    assert_eq!(dropped, 1);
+    assert_dropped(node, Metric::DropSpoofed, &socket);
 }
 
 #[test]
