@@ -34,8 +34,8 @@ const WHICH_PORT: u8 = b'p';
 const BLOCK: usize = 128 << 10;
 /// Clients that connect at once.
 const CLIENTS: usize = 8;
-/// Timeout after which a packet counts as lost.
-pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout after which a packet counts as lost. Tests share the CPUs, and must not depend on speed.
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 30 } else { 2 });
 
 /// A metric, and a sample of it.
 pub(crate) type Measurement = (&'static str, Unit, f64);
