@@ -72,7 +72,13 @@ on b 'rm /root/terminated; systemctl start skep-node'
 kubectl delete pod graceful
 healthy
 
-step "a power cut of all machines, under writes"
+step "a power cut of all machines, under writes, after which one containerd starts slowly"
+put b /usr/local/sbin/containerd <<'END'
+#!/bin/sh
+[ "$1" != --config ] || { touch /root/delayed; sleep 35; }
+exec /usr/bin/containerd "$@"
+END
+on b 'chmod +x /usr/local/sbin/containerd; sync'
 on a 'kubectl proxy >/dev/null & until curl --silent --fail localhost:8001/readyz >/dev/null; do sleep 1; done; n=0
     while n=$((n + 1)); curl --silent --fail --json "{\"metadata\": {\"generateName\": \"write-\"}}" \
         localhost:8001/api/v1/namespaces/default/configmaps | jq --raw-output --unbuffered .metadata.name; do :; done' \
@@ -86,4 +92,5 @@ on a 'systemctl start skep-server'
 kubectl get configmaps -o name | cut -d/ -f2 >"$SKEP_VM_DIR/stored"
 ! grep -vxFf "$SKEP_VM_DIR/stored" "$SKEP_VM_DIR/acknowledged" || fail "acknowledged writes were lost"
 healthy
+on b 'rm /root/delayed /usr/local/sbin/containerd'
 configure
