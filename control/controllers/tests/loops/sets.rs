@@ -112,11 +112,10 @@ async fn a_set_says_why_it_has_too_few_pods() {
         from_value(json!({"metadata": {"name": "two"}, "spec": {"hard": {"pods": "2"}}})).unwrap();
     let quotas: Api<ResourceQuota> = Api::default_namespaced(client.clone());
     quotas.create(&PostParams::default(), &quota).await.unwrap();
-    eventually("the quota is measured", async || {
-        quotas.get("two").await.unwrap().status.is_some_and(|status| status.used.is_some())
-    })
-    .await;
     for sets in Sets::both(&client) {
+        // As upstream, a set notices released quota only after its backoff, which can take minutes.
+        let is_unused = async || json!(quotas.get("two").await.unwrap())["status"]["used"]["pods"] == "0";
+        eventually("the quota is unused", is_unused).await;
         sets.create("many", 3, &[]).await;
         eventually("the set says that it fails", async || {
             let status = sets.status("many").await;
