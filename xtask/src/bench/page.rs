@@ -69,7 +69,9 @@ fn outdated(root: &Path) -> Result<Vec<(PathBuf, String)>> {
         let rows: String = runs.iter().map(|(benchmark, run)| headlines(benchmark, run)).collect();
         let text = format!(
             "{}| Benchmark | Measurement | Skep | Best peer | Its result | Ratio |\n|---|---|--:|---|--:|--:|\n{rows}\n\
-             Bold ratios are where Skep loses. `kube-proxy-1ns` has a `minSyncPeriod` of 1 ns. All hosts were network\n\
+             Bold ratios are where Skep loses, and `≈` marks a difference within the noise. Ratios are computed round\n\
+             by round, so they can differ from the quotient of the medians.\n\
+             `kube-proxy-1ns` has a `minSyncPeriod` of 1 ns. All hosts were network\n\
              namespaces on one machine with {} CPUs. See [all results]({PAGE}) and their method.\n{build}",
             plot.unwrap_or_default(),
             dispatch.host.cpus
