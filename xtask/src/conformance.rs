@@ -59,6 +59,9 @@ pub(crate) struct Args {
     /// Path to agnhost, of the same release [default: agnhost next to the suite].
     #[arg(long, value_name = "FILE")]
     agnhost: Option<PathBuf>,
+    /// Test this `skep`, such as a release's [default: the development build].
+    #[arg(long, value_name = "FILE", conflicts_with = "chart")]
+    binary: Option<PathBuf>,
     /// An additional image archive for the tests. May be repeated.
     #[arg(long = "image", value_name = "FILE")]
     images: Vec<PathBuf>,
@@ -167,8 +170,12 @@ fn run_tests(
 ) -> Result<Record> {
     let agnhost = args.agnhost.clone().unwrap_or_else(|| args.suite.with_file_name("agnhost"));
     ensure!(agnhost.exists(), "{} not found: pass --agnhost (see CONTRIBUTING.md)", agnhost.display());
-    build::run(Profile::Dev)?;
+    let binary =
+        args.binary.as_ref().map(|path| fs::canonicalize(path).with_context(|| format!("--binary {}", path.display())));
+    let binary = binary.transpose()?;
+    build::binaries(Profile::Dev, if binary.is_some() { &["skep-echo"] } else { &["skep", "skep-echo"] })?;
     let mut artifacts = cluster::artifacts(Profile::Dev)?;
+    artifacts.skep = binary.unwrap_or(artifacts.skep);
     let archive = directory.join("images.tar");
     step("build the test images", || images::write(&archive, &suite.images()?, &agnhost))?;
     artifacts.images.push(archive.clone());
