@@ -62,7 +62,7 @@ between wg0 'routing: vxlan'
 for machine in a b; do on $machine 'ip link del wg0'; done
 
 tun() {
-    on "$1" "systemd-run --quiet --unit=tun socat UDP:192.0.2.$3:4000,bind=:4000 TUN:198.51.100.$2/24,tun-name=tun0,iff-no-pi,up
+    on "$1" "systemd-run --quiet --collect --unit=tun socat UDP:192.0.2.$3:4000,bind=:4000 TUN:198.51.100.$2/24,tun-name=tun0,iff-no-pi,up
         until ip link set tun0 mtu 1400 2>/dev/null; do sleep 1; done"
 }
 # Until both ends listen, an ICMP error would end socat.
@@ -89,7 +89,8 @@ printf '[Match]\nName=eth1\n[Network]\nDHCP=ipv4\n' | put b /etc/systemd/network
 on b 'networkctl reload'
 eventually has_address 192.0.2.111
 healthy
-kubectl logs --selector app=echo --tail=1 >/dev/null
+# The certificate for the new address is granted once the Node has that address.
+eventually kubectl logs --selector app=echo --tail=1
 on b 'rm /etc/systemd/network/10-scenario.network; networkctl reload'
 eventually has_address 192.0.2.11
 healthy
