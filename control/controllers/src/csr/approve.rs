@@ -17,7 +17,7 @@ pub(super) enum Verdict {
     Approve(&'static str),
     /// Deny, with this message.
     Deny(&'static str),
-    /// Try again later: the Node does not have the requested names and addresses yet.
+    /// Wait until the Node has the requested names and addresses.
     Wait,
     /// This controller does not approve the request.
     Ignore,

@@ -11,14 +11,15 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::DeleteParams;
 use kube::{Api, Client};
 use serde_json::json;
-use skep_reconcile::{Reconciler, Requeue};
+use skep_reconcile::{Reconciler, Requeue, WorkQueue};
 
+use super::NODE_PREFIX;
 use super::approve::{self, Verdict};
 use super::clean::time_left;
 use super::sign::{self, SigningDecision};
 use crate::context::{Context, now, wait};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, with_keys_of};
+use crate::objects::{ObjectKey, Objects, name, with_keys_of};
 use crate::options::{CertificateOrder, Signer};
 
 #[derive(Clone, Debug)]
@@ -45,6 +46,9 @@ pub(crate) async fn run(context: Context, stage: Stage) {
         Stage::Clean => "csrcleaner",
     });
     controller.requests.enqueue_on_change(&queue, "CertificateSigningRequest");
+    if let Stage::Approve = controller.stage {
+        controller.enqueue_on_new_addresses(&queue);
+    }
     context.run(controller, queue).await;
 }
 
@@ -64,8 +68,6 @@ struct Observed {
 
 enum Plan {
     Nothing,
-    /// Try again after the backoff.
-    Later,
     Approve(&'static str),
     Deny(&'static str),
     Sign(Box<CertificateOrder>),
@@ -101,8 +103,7 @@ impl Reconciler for Controller {
             Stage::Approve => match approve::approval(&observed.request, observed.node.as_deref()) {
                 Verdict::Approve(why) => Plan::Approve(why),
                 Verdict::Deny(why) => Plan::Deny(why),
-                Verdict::Wait => Plan::Later,
-                Verdict::Ignore => Plan::Nothing,
+                Verdict::Wait | Verdict::Ignore => Plan::Nothing,
             },
             Stage::Sign(_) => match sign::decide(&observed.request) {
                 SigningDecision::Ignore => Plan::Nothing,
@@ -119,7 +120,7 @@ impl Reconciler for Controller {
     async fn apply(&self, key: &ObjectKey, observed: &Observed, plan: &Plan) -> Result<(), Error> {
         let request = &observed.request;
         match plan {
-            Plan::Nothing | Plan::Later | Plan::After(_) => Ok(()),
+            Plan::Nothing | Plan::After(_) => Ok(()),
             Plan::Approve(why) => self.decide(key, observed, ("Approved", "AutoApproved"), why).await,
             Plan::Deny(why) => self.decide(key, observed, ("Denied", "NodeExists"), why).await,
             Plan::Sign(order) => match self.sign(order) {
@@ -141,7 +142,6 @@ impl Reconciler for Controller {
 
     async fn report(&self, _: &ObjectKey, _: &Observed, plan: &Plan, _: &Result<(), Error>) -> Result<Requeue, Error> {
         Ok(match plan {
-            Plan::Later => Requeue::RateLimited("the Node does not have these addresses yet"),
             Plan::After(left) => Requeue::After(*left),
             _ => Requeue::No,
         })
@@ -149,6 +149,23 @@ impl Reconciler for Controller {
 }
 
 impl Controller {
+    /// A node requests its serving certificate before its Node has the addresses.
+    fn enqueue_on_new_addresses(&self, queue: &WorkQueue<ObjectKey>) {
+        let undecided = self.requests.informer().index("undecided by user", |request| {
+            Vec::from_iter(request.spec.username.clone().filter(|_| !approve::is_decided(request)))
+        });
+        let queue = queue.clone();
+        self.nodes.informer().on_change(move |change| {
+            let addresses = |node: &Node| node.status.as_ref().and_then(|status| status.addresses.clone());
+            if let Some(node) = change.new.as_deref()
+                && change.old.as_deref().map(addresses) != Some(addresses(node))
+            {
+                let requests = undecided.get(&format!("{NODE_PREFIX}{}", name(node)));
+                requests.iter().for_each(|request| queue.add(ObjectKey::of(request.as_ref()), "Node"));
+            }
+        });
+    }
+
     fn sign(&self, order: &CertificateOrder) -> Result<String, String> {
         let Stage::Sign(signer) = &self.stage else { return Err("this controller does not sign".to_owned()) };
         signer.0.sign(order)

@@ -95,6 +95,10 @@ impl Cluster {
         self.server.client("system:admin", &["system:masters"])
     }
 
+    pub(crate) fn node_client(&self, name: &str) -> Client {
+        self.server.client(&format!("system:node:{name}"), &["system:nodes"])
+    }
+
     pub(crate) async fn add_node(&self, name: &str, cpu: &str) {
         let nodes: Api<Node> = Api::all(self.client());
         let node: Node = from_value(json!({"metadata": {"name": name}})).unwrap();

@@ -1,5 +1,7 @@
-//! Nodes that fail.
+//! Nodes that fail or move.
 
+use k8s_openapi::ByteString;
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Api;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
@@ -74,5 +76,37 @@ async fn pods_of_a_node_that_is_out_of_service_are_removed_without_it() {
     set_ready(&nodes, "dead", "Unknown").await;
     eventually("the pod is gone", async || pods.get_opt("leaves").await.unwrap().is_none()).await;
     assert_eq!(pods.get("stays").await.unwrap().metadata.deletion_timestamp, None);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_serving_certificate_is_approved_when_its_node_gets_the_address() {
+    let cluster = Cluster::start().await;
+    let requests: Api<CertificateSigningRequest> = Api::all(cluster.node_client("small"));
+    let request = async |name: &str| {
+        let mut params = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
+        params.distinguished_name.push(rcgen::DnType::OrganizationName, "system:nodes");
+        params.distinguished_name.push(rcgen::DnType::CommonName, "system:node:small");
+        let pem = params.serialize_request(&rcgen::KeyPair::generate().unwrap()).unwrap().pem().unwrap();
+        let spec = json!({
+            "signerName": "kubernetes.io/kubelet-serving", "usages": ["digital signature", "server auth"],
+            "request": ByteString(pem.into_bytes()),
+        });
+        let request = from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap();
+        requests.create(&PostParams::default(), &request).await.unwrap();
+    };
+    let is_approved = async |name: &str| {
+        let conditions = requests.get(name).await.unwrap().status.and_then(|status| status.conditions);
+        conditions.iter().flatten().any(|condition| condition.type_ == "Approved")
+    };
+    request("192.0.2.7").await;
+    request("small").await;
+    eventually("the later request is approved", async || is_approved("small").await).await;
+    assert!(!is_approved("192.0.2.7").await);
+
+    let status = json!({"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.7"}]}});
+    let nodes: Api<Node> = Api::all(cluster.client());
+    nodes.patch_status("small", &PatchParams::default(), &Patch::Merge(status)).await.unwrap();
+    eventually("the address is approved", async || is_approved("192.0.2.7").await).await;
     cluster.stop().await;
 }
