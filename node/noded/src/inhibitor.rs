@@ -34,7 +34,7 @@ impl Inhibitor {
             tracing::warn!(
                 ?allowed,
                 ?needed,
-                "failed to extend the inhibitor delay; shutdown will not wait for pods: raise InhibitDelayMaxSec in logind.conf"
+                "logind's inhibitor delay is too short for pods to terminate at shutdown: raise InhibitDelayMaxSec in logind.conf"
             );
         }
         let mut command = Command::new("systemd-inhibit");
