@@ -69,6 +69,11 @@ for name in first third; do
     on $name 'status=$(dirname "$(grep -la "^/opt/skep/skep.server" /proc/[0-9]*/cmdline)")/status
         grep -E "^Uid:(.$(id -u skep)){4}$" $status; grep -E "^CapPrm:.0+$" $status'
 done
+# The allocator of a release build has its thread despite the unit's sandbox, and no stack is executable.
+on first 'for pid in $(systemctl show --property=MainPID --value skep-server skep-node); do
+    ! grep -q jemalloc_bg_thd /opt/skep/skep || grep -q jemalloc_bg_thd /proc/$pid/task/*/comm || exit 1
+    ! grep rwxp /proc/$pid/maps || exit 1
+done'
 on first 'systemd-analyze security skep-server | tail -n 1'
 on first 'journalctl -t skep-node | grep -q "node is up"'
 kubectl "get --raw '/api/v1/nodes/first/proxy/logs/?query=skep-node&pattern=node.is.up&tailLines=1'" | grep 'node is up'

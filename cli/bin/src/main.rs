@@ -20,5 +20,12 @@ fn main() -> ExitCode {
         // SAFETY: no thread has been started.
         unsafe { std::env::remove_var("KUBECONFIG") };
     }
+    // This thread returns an idle daemon's free memory. With the option `background_thread`, it
+    // would start before `main`, when a static glibc 2.36 still makes stacks executable. The
+    // server's `MemoryDenyWriteExecute` refuses that.
+    #[cfg(feature = "jemalloc")]
+    if let Err(error) = tikv_jemalloc_ctl::background_thread::write(true) {
+        eprintln!("skep: failed to start the allocator's thread, so free memory is returned late: {error}");
+    }
     skep::main()
 }

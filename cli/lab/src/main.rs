@@ -58,6 +58,10 @@ static ALLOCATOR_OPTIONS: &[u8; 36] = b"dirty_decay_ms:250,muzzy_decay_ms:0\0";
 const VERDICT_FAILED: u8 = 3;
 
 fn main() -> ExitCode {
+    #[cfg(feature = "jemalloc")]
+    if let Err(error) = tikv_jemalloc_ctl::background_thread::write(true) {
+        eprintln!("skep-lab: failed to start the allocator's thread, so memory figures may be too high: {error}");
+    }
     run(&Args::parse()).unwrap_or_else(|error| {
         eprintln!("skep-lab: {error:#}");
         ExitCode::FAILURE
