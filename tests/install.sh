@@ -129,6 +129,8 @@ kubectl "run image --image=localhost/skep:${version#skep } --restart=Never --ove
 eventually kubectl "logs image | grep -x '$version'"
 
 step "uninstall, and look for remains"
+# A pod's network namespace outlives the pod.
+on second 'set -- /run/netns/cni-*; touch /run/pod; mount --bind "$1" /run/pod'
 documented uninstall second
 documented uninstall first
 for name in first third; do on $name 'apt-get -qq purge skep >/dev/null'; done

@@ -103,6 +103,8 @@ async fn clean(node: &Node, record: &Record) -> Result<()> {
     let options = &node.options;
     skep_noded::clean(&options.state_dir, &options.name)?;
     remove_cni_results(Path::new(CNI_RESULTS))?;
+    // A pod's network namespace can outlive its processes, for example while a socket is closing.
+    skep_cni::remove_pod_interfaces().await.context("remove the pods' interfaces")?;
     skep_cni::remove_routes().await.context("remove routes")?;
     skep_noded::remove_wait_device()?;
     skep_cni::remove_overlay(None).await.context("remove the tunnel device")?;
