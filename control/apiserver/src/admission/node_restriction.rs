@@ -77,7 +77,7 @@ fn check(attributes: &Attributes<'_>, object: Option<&dyn Object>) -> Result<(),
         }
         ("resource.k8s.io", "resourceslices") => other_slice(node, attributes, object),
         ("certificates.k8s.io", "certificatesigningrequests") if attributes.operation == Operation::Create => {
-            other_subject(node, object)
+            own_request(node, object)
         }
         _ => None,
     };
@@ -223,10 +223,14 @@ fn claim_status(node: &str, attributes: &Attributes<'_>, object: Option<&dyn Obj
     (object.and_then(fixed) != attributes.old.and_then(fixed)).then_some(why)
 }
 
-/// The subject of a certificate request, if it is not the node itself.
-fn other_subject(node: &str, object: Option<&dyn Object>) -> Option<String> {
+/// Why a node may not create a certificate request.
+fn own_request(node: &str, object: Option<&dyn Object>) -> Option<String> {
     const SIGNERS: [&str; 2] = ["kubernetes.io/kube-apiserver-client-kubelet", "kubernetes.io/kubelet-serving"];
     let csr = object.and_then(|object| typed_ref::<CertificateSigningRequest>(object))?;
+    // The cleaner could not delete it.
+    if csr.metadata.finalizers.as_ref().is_some_and(|finalizers| !finalizers.is_empty()) {
+        return Some(format!("node \"{node}\" is not allowed to set finalizers"));
+    }
     let own = format!("system:node:{node}");
     let parsed = CertificateRequest::from_pem(&csr.spec.request.0).ok()?;
     let concerns = SIGNERS.contains(&csr.spec.signer_name.as_str());

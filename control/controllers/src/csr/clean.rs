@@ -1,14 +1,30 @@
 //! Decides when a request is deleted.
 
+use std::cmp::Reverse;
+use std::sync::Arc;
+
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 
 use super::{has_condition, is_issued};
 
+pub(super) type Requests = Vec<Arc<CertificateSigningRequest>>;
+
 /// The retention of a decided request.
 const DECIDED: SignedDuration = SignedDuration::from_hours(1);
 /// The retention of a pending request.
 const PENDING: SignedDuration = SignedDuration::from_hours(24);
+/// The pending CertificateSigningRequests of one node. Beyond the limit, its oldest are deleted.
+#[doc(alias = "limit")]
+const NODE_REQUESTS_MAX: usize = 16;
+
+/// Splits a node's pending requests into those that are kept and those beyond the limit.
+pub(super) fn split_at_limit(mut kept: Requests) -> (Requests, Requests) {
+    // The name breaks ties, so that all workers agree.
+    kept.sort_by_cached_key(|csr| (Reverse(csr.metadata.creation_timestamp.clone()), csr.metadata.name.clone()));
+    let excess = kept.split_off(NODE_REQUESTS_MAX.min(kept.len()));
+    (kept, excess)
+}
 
 /// The time until the request is deleted; zero or negative if it is due.
 pub(super) fn time_left(csr: &CertificateSigningRequest, now: Timestamp) -> SignedDuration {
@@ -25,6 +41,18 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+
+    #[test]
+    fn a_nodes_oldest_requests_are_beyond_the_limit() {
+        let request = |second: usize| {
+            let meta =
+                json!({"name": second.to_string(), "creationTimestamp": format!("2026-01-01T00:00:{second:02}Z")});
+            Arc::new(skep_codec::from_value(json!({"metadata": meta, "spec": {}})).unwrap())
+        };
+        let excess = |count| split_at_limit((0..count).map(request).collect()).1;
+        assert_eq!(excess(NODE_REQUESTS_MAX), []);
+        assert_eq!(excess(NODE_REQUESTS_MAX + 2), [request(1), request(0)]);
+    }
 
     #[test]
     fn decided_requests_expire_after_an_hour_and_pending_after_a_day() {

@@ -11,11 +11,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::DeleteParams;
 use kube::{Api, Client};
 use serde_json::json;
+use skep_informer::Index;
 use skep_reconcile::{Reconciler, Requeue, WorkQueue};
 
 use super::NODE_PREFIX;
 use super::approve::{self, Verdict};
-use super::clean::time_left;
+use super::clean::{Requests, split_at_limit, time_left};
 use super::sign::{self, SigningDecision};
 use crate::context::{Context, now, wait};
 use crate::error::Error;
@@ -34,9 +35,11 @@ pub(crate) enum Stage {
 
 /// Runs one of the controllers until it is stopped.
 pub(crate) async fn run(context: Context, stage: Stage) {
+    let requests = Objects::<CertificateSigningRequest>::cluster(&context.informers);
     let controller = Controller {
         client: context.client.clone(),
-        requests: Objects::cluster(&context.informers),
+        pending_by_node: requests.informer().index("pending by node", |request| Vec::from_iter(waiting_node(request))),
+        requests,
         nodes: Objects::cluster(&context.informers),
         stage,
     };
@@ -55,6 +58,7 @@ pub(crate) async fn run(context: Context, stage: Stage) {
 struct Controller {
     client: Client,
     requests: Objects<CertificateSigningRequest>,
+    pending_by_node: Index<CertificateSigningRequest>,
     nodes: Objects<Node>,
     stage: Stage,
 }
@@ -62,6 +66,8 @@ struct Controller {
 struct Observed {
     request: Arc<CertificateSigningRequest>,
     node: Option<Arc<Node>>,
+    /// The pending requests of the same node that are beyond the limit.
+    excess: Requests,
     stage: Stage,
     now: Timestamp,
 }
@@ -88,14 +94,12 @@ impl Reconciler for Controller {
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(request) = self.requests.get(key) else { return Ok(None) };
-        let is_open = matches!(self.stage, Stage::Approve) && !approve::is_decided(&request);
-        let node = match is_open.then(|| approve::node_name(&request)).flatten() {
-            // Bypass the cache: a Node that was just created or deleted changes what a token may
-            // request.
-            Some(name) => self.nodes.read(&ObjectKey::new("", &name)).await?,
-            None => None,
+        let node = if matches!(self.stage, Stage::Approve) { self.node_of(&request).await? } else { None };
+        let excess = match (&self.stage, waiting_node(&request)) {
+            (Stage::Clean, Some(node)) => split_at_limit(self.pending_by_node.get(&node)).1,
+            _ => Vec::new(),
         };
-        Ok(Some(Observed { request, node, stage: self.stage.clone(), now: now() }))
+        Ok(Some(Observed { request, node, excess, stage: self.stage.clone(), now: now() }))
     }
 
     fn plan(observed: &Observed) -> Plan {
@@ -119,6 +123,14 @@ impl Reconciler for Controller {
 
     async fn apply(&self, key: &ObjectKey, observed: &Observed, plan: &Plan) -> Result<(), Error> {
         let request = &observed.request;
+        for old in &observed.excess {
+            self.requests.delete(old, DeleteParams::default()).await?;
+            tracing::warn!(
+                request = name(old.as_ref()),
+                user = old.spec.username,
+                "too many pending requests, deleted one"
+            );
+        }
         match plan {
             Plan::Nothing | Plan::After(_) => Ok(()),
             Plan::Approve(why) => self.decide(key, observed, ("Approved", "AutoApproved"), why).await,
@@ -151,19 +163,28 @@ impl Reconciler for Controller {
 impl Controller {
     /// A node requests its serving certificate before its Node has the addresses.
     fn enqueue_on_new_addresses(&self, queue: &WorkQueue<ObjectKey>) {
-        let undecided = self.requests.informer().index("undecided by user", |request| {
-            Vec::from_iter(request.spec.username.clone().filter(|_| !approve::is_decided(request)))
-        });
-        let queue = queue.clone();
+        let (pending, queue) = (self.pending_by_node.clone(), queue.clone());
         self.nodes.informer().on_change(move |change| {
             let addresses = |node: &Node| node.status.as_ref().and_then(|status| status.addresses.clone());
             if let Some(node) = change.new.as_deref()
                 && change.old.as_deref().map(addresses) != Some(addresses(node))
             {
-                let requests = undecided.get(&format!("{NODE_PREFIX}{}", name(node)));
+                let (requests, _) = split_at_limit(pending.get(name(node)));
                 requests.iter().for_each(|request| queue.add(ObjectKey::of(request.as_ref()), "Node"));
             }
         });
+    }
+
+    /// The Node that a request is for. A request that keeps waiting costs no API call.
+    async fn node_of(&self, request: &CertificateSigningRequest) -> Result<Option<Arc<Node>>, Error> {
+        let Some(name) = approve::node_name(request) else { return Ok(None) };
+        let key = ObjectKey::new("", &name);
+        let cached = self.nodes.get(&key);
+        match approve::approval(request, cached.as_deref()) {
+            Verdict::Wait | Verdict::Ignore => Ok(cached),
+            // A Node that was just created or deleted changes what a token may request.
+            Verdict::Approve(_) | Verdict::Deny(_) => self.nodes.read(&key).await,
+        }
     }
 
     fn sign(&self, order: &CertificateOrder) -> Result<String, String> {
@@ -204,6 +225,12 @@ impl Controller {
         };
         self.requests.update_status(&observed.request, set_conditions).await
     }
+}
+
+/// The node that made a request, while the request is pending.
+fn waiting_node(request: &CertificateSigningRequest) -> Option<String> {
+    let node = request.spec.username.as_deref()?.strip_prefix(NODE_PREFIX)?;
+    (!approve::is_decided(request)).then(|| node.to_owned())
 }
 
 fn conditions(request: &CertificateSigningRequest) -> Vec<CertificateSigningRequestCondition> {

@@ -79,22 +79,24 @@ async fn pods_of_a_node_that_is_out_of_service_are_removed_without_it() {
     cluster.stop().await;
 }
 
+/// A node's request for a serving certificate with one name or address, which also names it.
+fn serving_request(node: &str, name: &str) -> CertificateSigningRequest {
+    let mut params = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
+    params.distinguished_name.push(rcgen::DnType::OrganizationName, "system:nodes");
+    params.distinguished_name.push(rcgen::DnType::CommonName, format!("system:node:{node}"));
+    let pem = params.serialize_request(&rcgen::KeyPair::generate().unwrap()).unwrap().pem().unwrap();
+    let spec = json!({
+        "signerName": "kubernetes.io/kubelet-serving", "usages": ["digital signature", "server auth"],
+        "request": ByteString(pem.into_bytes()),
+    });
+    from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_serving_certificate_is_approved_when_its_node_gets_the_address() {
     let cluster = Cluster::start().await;
     let requests: Api<CertificateSigningRequest> = Api::all(cluster.node_client("small"));
-    let request = async |name: &str| {
-        let mut params = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
-        params.distinguished_name.push(rcgen::DnType::OrganizationName, "system:nodes");
-        params.distinguished_name.push(rcgen::DnType::CommonName, "system:node:small");
-        let pem = params.serialize_request(&rcgen::KeyPair::generate().unwrap()).unwrap().pem().unwrap();
-        let spec = json!({
-            "signerName": "kubernetes.io/kubelet-serving", "usages": ["digital signature", "server auth"],
-            "request": ByteString(pem.into_bytes()),
-        });
-        let request = from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap();
-        requests.create(&PostParams::default(), &request).await.unwrap();
-    };
+    let request = async |name| requests.create(&PostParams::default(), &serving_request("small", name)).await.unwrap();
     let is_approved = async |name: &str| {
         let conditions = requests.get(name).await.unwrap().status.and_then(|status| status.conditions);
         conditions.iter().flatten().any(|condition| condition.type_ == "Approved")
@@ -108,5 +110,27 @@ async fn a_serving_certificate_is_approved_when_its_node_gets_the_address() {
     let nodes: Api<Node> = Api::all(cluster.client());
     nodes.patch_status("small", &PatchParams::default(), &Patch::Merge(status)).await.unwrap();
     eventually("the address is approved", async || is_approved("192.0.2.7").await).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_has_a_limited_number_of_pending_requests() {
+    let cluster = Cluster::start().await;
+    let create = async |node: &str, request: CertificateSigningRequest| {
+        Api::all(cluster.node_client(node)).create(&PostParams::default(), &request).await
+    };
+    create("other", serving_request("other", "198.51.100.1")).await.unwrap();
+    for host in 1..=40 {
+        create("small", serving_request("small", &format!("192.0.2.{host}"))).await.unwrap();
+    }
+    let requests: Api<CertificateSigningRequest> = Api::all(cluster.client());
+    let count = async || requests.list(&ListParams::default()).await.unwrap().items.len();
+    eventually("the excess is deleted", async || count().await == 16 + 1).await;
+    requests.get("198.51.100.1").await.unwrap();
+
+    let mut finalized = serving_request("small", "192.0.2.99");
+    finalized.metadata.finalizers = Some(vec!["example.com/keep".to_owned()]);
+    let refusal = create("small", finalized).await.unwrap_err().to_string();
+    assert!(refusal.contains("not allowed to set finalizers"), "{refusal}");
     cluster.stop().await;
 }
