@@ -272,6 +272,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_node_accepts_bfd() {
+        let mut config = crate::config::Config::default();
+        let node = [("name", "a"), ("server", "https://192.0.2.1:6443"), ("node-ip", "192.0.2.2"), ("interface", "lo")];
+        for (key, value) in node {
+            config.set("node", key, &[value.to_owned()]).unwrap();
+        }
+        let machine = Machine::new(&config, false, true).unwrap();
+        assert!(Needs::of(&machine).ports.contains(&Ports::udp(3784)));
+    }
+
+    #[test]
     fn ports_that_firewalld_has_are_neither_added_nor_undone() {
         let ports = Ports { last: 20, ..Ports::tcp(10) };
         assert_eq!(firewalld_lacks(ports, "1-10/tcp 12/tcp 13/udp\n"), ["11/tcp", "13-20/tcp"]);

@@ -16,5 +16,5 @@ mod webhook;
 pub(crate) use self::configured::Configured;
 pub(crate) use self::impersonation::{Impersonation, LEGACY};
 pub(crate) use self::service_account::{ObjectRef, PrivateClaims, ServiceAccountTokens};
-pub(crate) use self::token::{ReviewError, TokenAuthenticator};
+pub(crate) use self::token::{BOOTSTRAPPERS, ReviewError, TokenAuthenticator};
 pub(crate) use self::webhook::TokenWebhook;

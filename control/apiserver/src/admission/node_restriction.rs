@@ -10,6 +10,7 @@ use skep_https::Credential;
 use skep_registry::{CertificateRequest, Object, typed_ref};
 
 use super::{Admission, Attributes, Operation, address_lease, pod_certificates};
+use crate::authn::BOOTSTRAPPERS;
 use crate::object::Served;
 use crate::object::pod_references::{MIRROR, is_mirror, projections, references};
 use crate::response::status::ApiError;
@@ -42,7 +43,7 @@ pub(super) fn admit(
     pod_certificates::check_node(admission, attributes, object)?;
     let registers = attributes.operation == Operation::Create && attributes.is_for("", "nodes");
     let why = registers.then(|| deleted_node(admission, attributes)).flatten();
-    let why = why.or_else(|| {
+    let why = why.or_else(|| finalized_request(attributes, object)).or_else(|| {
         address_lease::refusal(&admission.storage.cache, attributes.request.user.node()?, typed_ref(object)?)
     });
     why.map_or(Ok(()), |why| Err(attributes.forbidden(&why)))
@@ -77,7 +78,7 @@ fn check(attributes: &Attributes<'_>, object: Option<&dyn Object>) -> Result<(),
         }
         ("resource.k8s.io", "resourceslices") => other_slice(node, attributes, object),
         ("certificates.k8s.io", "certificatesigningrequests") if attributes.operation == Operation::Create => {
-            own_request(node, object)
+            other_subject(node, object)
         }
         _ => None,
     };
@@ -223,14 +224,20 @@ fn claim_status(node: &str, attributes: &Attributes<'_>, object: Option<&dyn Obj
     (object.and_then(fixed) != attributes.old.and_then(fixed)).then_some(why)
 }
 
-/// Why a node may not create a certificate request.
-fn own_request(node: &str, object: Option<&dyn Object>) -> Option<String> {
+/// A finalizer would keep a certificate request beyond its retention, the Node and the join token.
+fn finalized_request(attributes: &Attributes<'_>, object: &dyn Object) -> Option<String> {
+    let user = &attributes.request.user;
+    let is_refused = attributes.operation == Operation::Create
+        && &*attributes.target.served.group == "certificates.k8s.io"
+        && (user.node().is_some() || user.is_in(BOOTSTRAPPERS))
+        && object.meta().finalizers.as_ref().is_some_and(|finalizers| !finalizers.is_empty());
+    is_refused.then(|| format!("user \"{}\" is not allowed to set finalizers", user.name))
+}
+
+/// The subject of a certificate request, if it is not the node itself.
+fn other_subject(node: &str, object: Option<&dyn Object>) -> Option<String> {
     const SIGNERS: [&str; 2] = ["kubernetes.io/kube-apiserver-client-kubelet", "kubernetes.io/kubelet-serving"];
     let csr = object.and_then(|object| typed_ref::<CertificateSigningRequest>(object))?;
-    // The cleaner could not delete it.
-    if csr.metadata.finalizers.as_ref().is_some_and(|finalizers| !finalizers.is_empty()) {
-        return Some(format!("node \"{node}\" is not allowed to set finalizers"));
-    }
     let own = format!("system:node:{node}");
     let parsed = CertificateRequest::from_pem(&csr.spec.request.0).ok()?;
     let concerns = SIGNERS.contains(&csr.spec.signer_name.as_str());

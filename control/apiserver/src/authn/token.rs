@@ -19,7 +19,7 @@ use crate::response::status::ApiError;
 use crate::storage::Storage;
 
 const TYPE: &str = "bootstrap.kubernetes.io/token";
-const GROUP: &str = "system:bootstrappers";
+pub(crate) const BOOTSTRAPPERS: &str = "system:bootstrappers";
 const ID_LEN: usize = 6;
 const SECRET_LEN: usize = 16;
 
@@ -167,9 +167,9 @@ fn user_info(found: &Secret, id: &str, secret: &str, now: Timestamp) -> Option<U
         return None;
     }
     let extra = data("auth-extra-groups").split(',').filter(|group| !group.is_empty());
-    let groups: Vec<&str> = std::iter::once(GROUP).chain(extra).collect();
+    let groups: Vec<&str> = std::iter::once(BOOTSTRAPPERS).chain(extra).collect();
     // A bootstrap token can grant only bootstrappers' groups.
-    let own = |group: &&str| **group == *GROUP || group.starts_with("system:bootstrappers:");
+    let own = |group: &&str| **group == *BOOTSTRAPPERS || group.starts_with("system:bootstrappers:");
     groups.iter().all(own).then(|| UserInfo::authenticated(&format!("system:bootstrap:{id}"), &groups))
 }
 
@@ -206,9 +206,9 @@ mod tests {
     fn a_bootstrap_token_authenticates() {
         let user = user_info(&secret(&[]), ID, SECRET, Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(user.name, "system:bootstrap:abcdef");
-        assert_eq!(user.groups, [GROUP, "system:authenticated"]);
+        assert_eq!(user.groups, [BOOTSTRAPPERS, "system:authenticated"]);
         let extra = groups(&[("auth-extra-groups", "system:bootstrappers:kubeadm:default-node-token")]).unwrap();
-        assert_eq!(extra, [GROUP, "system:bootstrappers:kubeadm:default-node-token", "system:authenticated"]);
+        assert_eq!(extra, [BOOTSTRAPPERS, "system:bootstrappers:kubeadm:default-node-token", "system:authenticated"]);
     }
 
     #[test]

@@ -20,8 +20,11 @@ const NODE_REQUESTS_MAX: usize = 16;
 
 /// Splits a node's pending requests into those that are kept and those beyond the limit.
 pub(super) fn split_at_limit(mut kept: Requests) -> (Requests, Requests) {
-    // The name breaks ties, so that all workers agree.
-    kept.sort_by_cached_key(|csr| (Reverse(csr.metadata.creation_timestamp.clone()), csr.metadata.name.clone()));
+    // Timestamps have whole seconds.
+    kept.sort_by_cached_key(|csr| {
+        let version = csr.metadata.resource_version.as_ref().and_then(|text| text.parse::<u64>().ok());
+        Reverse((csr.metadata.creation_timestamp.clone(), version))
+    });
     let excess = kept.split_off(NODE_REQUESTS_MAX.min(kept.len()));
     (kept, excess)
 }
@@ -44,9 +47,9 @@ mod tests {
 
     #[test]
     fn a_nodes_oldest_requests_are_beyond_the_limit() {
-        let request = |second: usize| {
-            let meta =
-                json!({"name": second.to_string(), "creationTimestamp": format!("2026-01-01T00:00:{second:02}Z")});
+        let request = |index: usize| {
+            let created = format!("2026-01-01T00:00:0{}Z", index / 10);
+            let meta = json!({"resourceVersion": (index + 9).to_string(), "creationTimestamp": created});
             Arc::new(skep_codec::from_value(json!({"metadata": meta, "spec": {}})).unwrap())
         };
         let excess = |count| split_at_limit((0..count).map(request).collect()).1;

@@ -99,6 +99,10 @@ impl Cluster {
         self.server.client(&format!("system:node:{name}"), &["system:nodes"])
     }
 
+    pub(crate) fn join_token_client(&self) -> Client {
+        self.server.client("system:bootstrap:abcdef", &["system:bootstrappers"])
+    }
+
     pub(crate) async fn add_node(&self, name: &str, cpu: &str) {
         let nodes: Api<Node> = Api::all(self.client());
         let node: Node = from_value(json!({"metadata": {"name": name}})).unwrap();

@@ -126,11 +126,16 @@ async fn a_node_has_a_limited_number_of_pending_requests() {
     let requests: Api<CertificateSigningRequest> = Api::all(cluster.client());
     let count = async || requests.list(&ListParams::default()).await.unwrap().items.len();
     eventually("the excess is deleted", async || count().await == 16 + 1).await;
-    requests.get("198.51.100.1").await.unwrap();
+    for kept in (25..=40).map(|host| format!("192.0.2.{host}")).chain(["198.51.100.1".to_owned()]) {
+        requests.get(&kept).await.unwrap();
+    }
 
     let mut finalized = serving_request("small", "192.0.2.99");
     finalized.metadata.finalizers = Some(vec!["example.com/keep".to_owned()]);
-    let refusal = create("small", finalized).await.unwrap_err().to_string();
-    assert!(refusal.contains("not allowed to set finalizers"), "{refusal}");
+    for client in [cluster.node_client("small"), cluster.join_token_client()] {
+        let refusal = Api::all(client).create(&PostParams::default(), &finalized).await.unwrap_err().to_string();
+        assert!(refusal.contains("not allowed to set finalizers"), "{refusal}");
+    }
+    requests.create(&PostParams::default(), &finalized).await.unwrap();
     cluster.stop().await;
 }
