@@ -12,7 +12,7 @@ on a 'ssh-keyscan -T 60 192.0.2.11 >/root/.ssh/known_hosts'
 runs() { on "$1" 'tail -c 8 /opt/skep/skep | grep -ac another || true'; }
 vm ssh a 'kubectl apply -f -' <deploy/examples/hello.yaml
 kubectl rollout status deployment/hello --timeout=10m
-on a "/root/new upgrade --cluster --yes --check 'kubectl exec deploy/hello -- wget -qO- hello'"
+on a "env -u KUBECONFIG /root/new upgrade --cluster --yes --check 'skep kubectl exec deploy/hello -- wget -qO- hello'"
 [ "$(runs a) $(runs b)" = "1 1" ] || fail "a machine was not upgraded"
 healthy
 on a '/root/new upgrade --cluster --rollback --yes; rm /root/new'
