@@ -257,7 +257,7 @@ fn the_maps_take_50_mib_at_first_and_hold_200_000_connections() {
     let (node, maps) = (&cluster.nodes[0], cluster.nodes[0].datapath().inspect().maps().unwrap());
     // Before Linux 6.4, the kernel reports the memory of a full map.
     if maps.iter().any(|map| map.name == "POLICY" && map.memory_bytes == 0) {
-        // Per-CPU arrays grow with the host, so they are left out. A map's overhead varies, so the sum is rounded.
+        // Per-CPU arrays grow with the host. The kernel's overhead varies, so round to MiB.
         let bytes: u64 = maps.iter().filter(|map| map.kind != "percpu_array").map(|map| map.memory_bytes).sum();
         assert!((bytes + (1 << 19)) >> 20 <= 50, "{bytes} bytes in {maps:#?}");
     }
