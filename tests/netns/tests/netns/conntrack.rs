@@ -257,9 +257,9 @@ fn the_maps_take_50_mib_at_first_and_hold_200_000_connections() {
     let (node, maps) = (&cluster.nodes[0], cluster.nodes[0].datapath().inspect().maps().unwrap());
     // Before Linux 6.4, the kernel reports the memory of a full map.
     if maps.iter().any(|map| map.name == "POLICY" && map.memory_bytes == 0) {
-        // Per-CPU arrays grow with the host. The kernel's overhead varies, so round to MiB.
+        // Per-CPU arrays grow with the number of CPUs.
         let bytes: u64 = maps.iter().filter(|map| map.kind != "percpu_array").map(|map| map.memory_bytes).sum();
-        assert!((bytes + (1 << 19)) >> 20 <= 50, "{bytes} bytes in {maps:#?}");
+        assert!(bytes <= 50 << 20, "{bytes} bytes in {maps:#?}");
     }
     let flood = |own_port| {
         let socket = UdpSocket::bind(("0.0.0.0", own_port)).unwrap();
