@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use http::Method;
 use k8s_openapi::api::core::v1::{Node, Pod, ServiceAccount};
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Api, Client};
 use serde_json::json;
@@ -240,9 +240,11 @@ async fn play_kubelet(client: Client, stop: CancellationToken) {
         let image = pod.spec.as_ref().and_then(|spec| spec.containers[0].image.as_deref());
         let api: Api<Pod> = Api::namespaced(client.clone(), pod.metadata.namespace.as_deref().unwrap());
         let name = pod.metadata.name.as_deref().unwrap();
-        // A request may fail because the pod has changed; the next event repeats it.
+        // The event may be stale. The request then fails, and the next event repeats it.
+        let (uid, version) = (pod.metadata.uid.clone(), &pod.metadata.resource_version);
         if pod.metadata.deletion_timestamp.is_some() && image != Some(STUCK) {
-            let _ = api.delete(name, &DeleteParams::default().grace_period(0)).await;
+            let same_pod = Preconditions { uid, resource_version: None };
+            let _ = api.delete(name, &DeleteParams::default().grace_period(0).preconditions(same_pod)).await;
         } else if bound && pending && image != Some(BROKEN) {
             number += 1;
             let ip = format!("10.42.0.{number}");
@@ -255,8 +257,10 @@ async fn play_kubelet(client: Client, stop: CancellationToken) {
                 Some(FAILS) => "Failed",
                 _ => "Running",
             };
-            let status = json!({"status": {"phase": phase, "podIP": ip, "podIPs": [{"ip": ip}], "conditions": ready}});
-            let _ = api.patch_status(name, &PatchParams::default(), &Patch::Merge(status)).await;
+            let status = json!({"phase": phase, "podIP": ip, "podIPs": [{"ip": ip}], "conditions": ready});
+            // A strategic patch keeps the conditions of others, such as `DisruptionTarget`.
+            let patch = Patch::Strategic(json!({"metadata": {"resourceVersion": version}, "status": status}));
+            let _ = api.patch_status(name, &PatchParams::default(), &patch).await;
         }
     }
 }

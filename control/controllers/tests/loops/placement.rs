@@ -99,7 +99,11 @@ async fn a_higher_priority_pod_preempts_another() {
     Api::<PriorityClass>::all(client.clone()).create(&PostParams::default(), &class).await.unwrap();
     let containers = json!([{"name": "c", "image": "i", "resources": {"requests": {"cpu": "5"}}}]);
     create(&client, "low", json!({"containers": containers})).await;
-    eventually("the first pod is bound", async || place(&client, "low").await.is_some()).await;
+    eventually("the first pod runs", async || {
+        let status = pods(&client).get("low").await.unwrap().status.unwrap_or_default();
+        status.phase.as_deref() == Some("Running")
+    })
+    .await;
     let hold = Patch::Merge(json!({"metadata": {"finalizers": ["example.com/look"]}}));
     pods(&client).patch("low", &PatchParams::default(), &hold).await.unwrap();
 
