@@ -2,8 +2,6 @@
 
 use anyhow::{Context, Result, ensure};
 
-use super::links::Outline;
-
 const DIRECTORY: &str = "deploy/examples/";
 
 /// Returns the page with the current contents of the files in its example blocks.
@@ -20,12 +18,10 @@ pub(super) fn filled(text: &str, read: impl Fn(&str) -> Result<String>) -> Resul
     Ok(filled)
 }
 
-/// Fails if a block differs from its file, or a guide neither shows nor links to an example.
+/// Fails if a block differs from its file, or a guide shows no example.
 pub(super) fn check(page: &str, text: &str, read: impl Fn(&str) -> Result<String>) -> Result<()> {
     ensure!(filled(text, read)? == text, "an example differs from its file: run ./x docs");
-    let is_example = |path: &str| path.starts_with(DIRECTORY);
-    let has_example =
-        text.lines().filter_map(named_file).any(is_example) || Outline::parse(page, text).targets().any(is_example);
+    let has_example = text.lines().filter_map(named_file).any(|path| path.starts_with(DIRECTORY));
     ensure!(has_example || !page.starts_with("docs/guides/"), "a guide needs an example from {DIRECTORY}");
     Ok(())
 }
@@ -47,7 +43,7 @@ mod tests {
         let new = filled(old, read).unwrap();
         assert_eq!(new, old.replace("old", "new"));
         assert_eq!(error(&new), None);
-        assert_eq!(error("[a](../../deploy/examples/a.yaml)"), None);
+        assert!(error("[a](../../deploy/examples/a.yaml)").unwrap().contains("needs an example"));
         assert!(error(old).unwrap().contains("differs from its file"));
         assert!(error(&new.replace("```\nText", "Text")).unwrap().contains("a code block must follow"));
         assert!(error("# A\n").unwrap().contains("needs an example"));
