@@ -1,4 +1,5 @@
 # The client cannot reach the web server, because of three deliberate mistakes.
+# The image skep-echo is in no registry. It comes with `./x cluster up`.
 apiVersion: v1
 kind: Service
 metadata: {name: web}

@@ -1,4 +1,5 @@
 # A web server, and a client that calls it every two seconds.
+# The image skep-echo is in no registry. It comes with `./x cluster up`.
 apiVersion: v1
 kind: Service
 metadata: {name: web}
