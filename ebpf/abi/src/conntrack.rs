@@ -232,7 +232,8 @@ pub struct CtRow {
     /// The last known row of the backend in `BACKENDS`. For masquerading, the outgoing interface.
     pub backend: u32,
     /// The high half of the client's and the server's last acknowledgement number, with the lowest
-    /// bit set; 0 if it is unknown.
+    /// bit set; 0 if it is unknown. For UDP from a pod to a Service, the two low 16-bit words of
+    /// the cookie of the socket that sent last, lowest first.
     pub acks: [u16; 2],
     /// Indexes into [`CtCounts::owners`]: a group, such as a namespace, and its member.
     pub owners: [u16; 2],

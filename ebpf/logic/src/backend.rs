@@ -176,6 +176,8 @@ pub fn is_service_address<T: Tables>(tables: &T, addr: Ip) -> bool {
 pub struct Previous {
     /// Whether there is a previous backend.
     pub known: bool,
+    /// Whether another socket had it, and the sender only reuses that socket's port.
+    pub is_of_other_socket: bool,
     /// The address.
     pub addr: Ip,
     /// The port; 0 for any, because a flow in a port range does not have the port of its row.

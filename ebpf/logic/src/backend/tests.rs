@@ -160,7 +160,7 @@ fn choose<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc) -> Choice {
 }
 
 fn choose_sticky<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, last: (Ip, Be16), row: u32) -> Choice {
-    choose_near(tables, key, frontend, &Previous { known: true, addr: last.0, port: last.1, row })
+    choose_near(tables, key, frontend, &Previous { known: true, addr: last.0, port: last.1, row, ..Previous::default() })
 }
 
 fn choose_near<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, last: &Previous) -> Choice {
@@ -262,7 +262,7 @@ fn only_a_udp_flow_stays_with_a_terminating_backend() {
         Choice::Backend(picked) => picked.backend.addr,
         other => panic!("{other:?}"),
     };
-    let flow = |row| Previous { known: true, addr: terminating, port: Be16::new(8080), row };
+    let flow = |row| Previous { known: true, addr: terminating, port: Be16::new(8080), row, ..Previous::default() };
     assert_ne!(choose(PROTO_TCP, flow(50)), terminating, "a new connection from the same port");
     let affinity = Affinity { used_ns: 0, addr: terminating, port: Be16::new(8080), pad: [0; 2], row: 50 };
     host.keep_affinity(&AffinityKey { client, service: 7 }, &affinity);
@@ -271,6 +271,7 @@ fn only_a_udp_flow_stays_with_a_terminating_backend() {
     for row in [50, 99] {
         assert_eq!(choose(PROTO_UDP, flow(row)), terminating);
         assert_eq!(choose(PROTO_UDP, Previous::default()), next);
+        assert_eq!(choose(PROTO_UDP, Previous { is_of_other_socket: true, ..flow(row) }), next);
     }
 }
 

@@ -493,7 +493,8 @@ fn choose_from_service(ctx: *mut bpf_sock_addr, found: &mut FoundService, picked
         services.hash = config().map_or(-1, |config| socket_hash(&found.key, &client, config).into());
     }
     let port = if found.key.port == picked.called_port { picked.port } else { Be16::new(0) };
-    let last = Previous { known: picked.port.get() != 0, addr: picked.addr, port, row: picked.row };
+    let last =
+        Previous { known: picked.port.get() != 0, addr: picked.addr, port, row: picked.row, ..Previous::default() };
     match pick(&services, &found.key, &mut found.picked, &client, last) {
         Selection::Backend => {
             found.picked.backend.port = target_port(&found.key, picked.called_port, &found.picked.backend);

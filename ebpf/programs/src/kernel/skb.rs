@@ -2,7 +2,8 @@
 
 use aya_ebpf::bindings::{__sk_buff, BPF_F_INGRESS, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM};
 use aya_ebpf::helpers::{
-    bpf_check_mtu, bpf_redirect, bpf_redirect_peer, bpf_skb_change_tail, bpf_skb_load_bytes, bpf_skb_store_bytes,
+    bpf_check_mtu, bpf_get_socket_cookie, bpf_redirect, bpf_redirect_peer, bpf_skb_change_tail, bpf_skb_load_bytes,
+    bpf_skb_store_bytes,
 };
 use aya_ebpf::programs::TcContext;
 use skep_abi::PROTO_TCP;
@@ -97,6 +98,13 @@ impl Skb {
     #[inline(always)]
     pub fn set_mark(self, mark: u32) {
         self.ctx().set_mark(mark);
+    }
+
+    /// The kernel's unique number for the sending socket; 0 if the packet was forwarded.
+    #[inline(always)]
+    pub fn socket_cookie(self) -> u64 {
+        // SAFETY: the context is valid for the whole program.
+        unsafe { bpf_get_socket_cookie(self.0.cast()) }
     }
 
     /// Whether the host itself sends the packet, and does not forward it.

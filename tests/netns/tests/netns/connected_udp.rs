@@ -133,6 +133,29 @@ fn a_flow_stays_with_a_terminating_backend() {
     flows.iter().for_each(|(socket, to)| assert_eq!(served(socket, *to), new.name));
 }
 
+/// The kernel soon reuses a source port, while the flow of its last socket is still tracked.
+#[test]
+fn a_new_socket_on_the_port_of_an_old_flow_gets_an_active_backend() {
+    let cluster = cluster();
+    let (client, old, new) = (&cluster.pod(0, 0).netns, cluster.pod(0, 1), cluster.pod(1, 0));
+    for family in 0..2 {
+        let open = |port| cluster.nodes[0].inside(|| datagrams_at(client, port, vip(family, 80)));
+        let served = |socket: &UdpSocket| ask(socket).unwrap().0;
+        serve(&cluster, |family| vec![backend(old.addresses[family], POD_PORT)]);
+        for port in [20_001, 20_002] {
+            assert_eq!(served(&open(port)), old.name);
+        }
+        let successor = open(20_002);
+        assert_eq!(served(&successor), old.name);
+        serve(&cluster, |family| {
+            let draining = Backend { state: BackendState::Terminating, ..backend(old.addresses[family], POD_PORT) };
+            vec![backend(new.addresses[family], POD_PORT), draining]
+        });
+        assert_eq!(served(&open(20_001)), new.name);
+        assert_eq!(served(&successor), old.name, "it took over the flow while the backend was active");
+    }
+}
+
 #[test]
 fn other_sockets_to_a_removed_backend_stay() {
     let cluster = cluster();

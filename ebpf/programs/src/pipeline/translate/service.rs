@@ -7,9 +7,9 @@ use aya_ebpf::btf_maps::lpm_trie::Key;
 use skep_abi::{
     Be16, CONFIG_DRAINING, CONFIG_FOREIGN, CONFIG_INHERITS, CONFIG_JOINING, CONFIG_WATCHED, CT_COUNTED, CT_ENDED,
     CT_ONE_WAY, CT_SLEEPS, CT_SNAT, CtKind, FLOW_FORWARDED, FLOW_REFUSED, Metric, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP,
-    REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, REMOTE_NODE, REMOTE_PODS, SCOPE_EXTERNAL, SVC_DSR, SVC_EXTERNAL,
-    SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_SLEEPS, SVC_SOURCES, SVC_TWO_SCOPES,
-    Source, SvcKey, TcProgram,
+    PROTO_UDP, REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, REMOTE_NODE, REMOTE_PODS, SCOPE_EXTERNAL, SVC_DSR,
+    SVC_EXTERNAL, SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_SLEEPS, SVC_SOURCES,
+    SVC_TWO_SCOPES, Source, SvcKey, TcProgram,
 };
 use skep_global::global;
 use skep_logic::{
@@ -93,7 +93,7 @@ fn connect_to_backend(skb: Skb, cx: &mut Context) -> Step {
         found = sleep::admit_to_sleeper(skb, cx);
     }
     if found == Lookup::Found {
-        found = pick_backend(cx);
+        found = pick_backend(skb, cx);
     }
     match found {
         Lookup::Unchanged => return Ok(()),
@@ -204,7 +204,9 @@ pub fn refuse_transit(skb: Skb, cx: &mut Context) -> Step {
 /// A router's error about a connection with direct server return may arrive at any node.
 #[global]
 fn forward_error(skb: Skb, cx: &mut Context) -> Step {
-    if find_service(cx) != Lookup::Found || cx.picked.frontend.flags & SVC_DSR == 0 || pick_backend(cx) != Lookup::Found
+    if find_service(cx) != Lookup::Found
+        || cx.picked.frontend.flags & SVC_DSR == 0
+        || pick_backend(skb, cx) != Lookup::Found
     {
         return Ok(());
     }
@@ -262,7 +264,22 @@ fn previous(cx: &Context) -> Previous {
     let known = !cx.conn.is(CtKind::NONE) && entry.service == cx.picked.frontend.service;
     let row = if known { cx.conn.with_row(|row| row.backend) } else { 0 };
     let port = if cx.frontend.port == cx.flow.tuple.dst_port { entry.to.dst_port } else { Be16::new(0) };
-    Previous { known, addr: entry.to.dst, port, row }
+    Previous { known, is_of_other_socket: false, addr: entry.to.dst, port, row }
+}
+
+/// The socket of a pod's datagram, in the form of [`skep_abi::CtRow::acks`]; 0 for other packets.
+#[inline(always)]
+fn sending_socket(skb: Skb, cx: &Context) -> [u16; 2] {
+    let cookie = if cx.ip.proto == PROTO_UDP && cx.is_from_pod() { skb.socket_cookie() } else { 0 };
+    [cookie as u16, (cookie >> 16) as u16]
+}
+
+/// Records the socket of a tracked flow, and returns whether it replaces another (ADR 363).
+#[global]
+fn note_socket(skb: Skb, cx: &Context) -> bool {
+    let socket = sending_socket(skb, cx);
+    let replace = |last: &mut [u16; 2]| *last != socket && core::mem::replace(last, socket) != [0; 2];
+    socket != [0; 2] && cx.conn.is(CtKind::SERVICE) && cx.conn.with_row(|row| replace(&mut row.acks))
 }
 
 /// Whether the Service still admits the packet's client, and lists its backend in the same row.
@@ -272,8 +289,9 @@ pub fn is_backend_listed(cx: &mut Context) -> bool {
 }
 
 #[global]
-fn pick_backend(cx: &mut Context) -> Lookup {
-    let (tuple, frontend, last) = (&cx.flow.tuple, &cx.picked.frontend, previous(cx));
+fn pick_backend(skb: Skb, cx: &mut Context) -> Lookup {
+    let last = Previous { is_of_other_socket: note_socket(skb, cx), ..previous(cx) };
+    let (tuple, frontend) = (&cx.flow.tuple, &cx.picked.frontend);
     let mut services = Services::OUTSIDE;
     if is_hashed(frontend, !cx.is_inbound()) {
         services.hash = flow_hash(&cx.frontend, &tuple.src, hashed_port(frontend, tuple.src_port)).into();
@@ -302,6 +320,7 @@ fn pick_backend(cx: &mut Context) -> Lookup {
 #[global]
 fn prepare_connection(skb: Skb, cx: &mut Context) {
     track::prepare(skb, cx, CtKind::SERVICE.0, false);
+    cx.new.acks = sending_socket(skb, cx);
     let (entry, backend, flags) = (&mut cx.conn.entry, &cx.picked.backend, cx.picked.frontend.flags);
     (entry.to.dst, entry.to.dst_port, entry.service) = (backend.addr, backend.port, backend.service);
     cx.new.backend = cx.picked.row;

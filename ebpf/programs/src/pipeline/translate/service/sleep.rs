@@ -43,7 +43,7 @@ pub fn connect_for_host(skb: Skb, cx: &mut Context) -> Step {
     }
     let mut found = admit_to_sleeper(skb, cx);
     if found == Lookup::Found {
-        found = pick_backend(cx);
+        found = pick_backend(skb, cx);
     }
     if !matches!(found, Lookup::Found | Lookup::Unchanged) {
         return refuse(skb, cx, found);
