@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::ops::RangeInclusive;
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -20,8 +18,6 @@ use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
 /// Maximum length of a response to `/name`.
 const NAME_LEN_MAX: usize = 512;
-/// Linux's default `net.ipv4.ip_local_port_range`.
-const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 
 #[derive(Clone, Copy, clap::Args)]
 pub(crate) struct Args {
@@ -178,7 +174,7 @@ impl Way {
     async fn ask_udp(&mut self, kept: Option<UdpSocket>, args: &Args) -> Result<String> {
         let socket = match kept {
             Some(socket) => socket,
-            None => bind_next_port().await.context("bind")?,
+            None => UdpSocket::bind("0.0.0.0:0").await.context("bind")?,
         };
         // A reused socket is connected, as in applications that talk to one server.
         if args.keep && socket.peer_addr().is_err() {
@@ -205,17 +201,4 @@ impl Http {
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.context("handshake")?;
         Ok(Self { sender, connection: tokio::spawn(connection) })
     }
-}
-
-/// Binds the port after the previous socket's, so that each socket is a new flow. The kernel's
-/// random choice soon repeats, and continues an old flow, even to a terminating backend.
-async fn bind_next_port() -> std::io::Result<UdpSocket> {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let socket = match UdpSocket::bind(("0.0.0.0", NEXT.load(Ordering::Relaxed))).await {
-        Ok(socket) => socket,
-        Err(_) => UdpSocket::bind("0.0.0.0:0").await?,
-    };
-    let port = socket.local_addr()?.port();
-    NEXT.store(if port < *EPHEMERAL_PORTS.end() { port + 1 } else { *EPHEMERAL_PORTS.start() }, Ordering::Relaxed);
-    Ok(socket)
 }
