@@ -257,8 +257,12 @@ fn the_maps_take_50_mib_at_first_and_hold_200_000_connections() {
     let (node, maps) = (&cluster.nodes[0], cluster.nodes[0].datapath().inspect().maps().unwrap());
     // Before Linux 6.4, the kernel reports the memory of a full map.
     if maps.iter().any(|map| map.name == "POLICY" && map.memory_bytes == 0) {
-        // Per-CPU arrays grow with the number of CPUs.
-        let bytes: u64 = maps.iter().filter(|map| map.kind != "percpu_array").map(|map| map.memory_bytes).sum();
+        // Per-CPU arrays count with the values of one CPU, so that the host does not matter.
+        let size = |map: &skep_bpf::MapRow| match map.kind {
+            "percpu_array" => u64::from(map.max_entries * map.value_size),
+            _ => map.memory_bytes,
+        };
+        let bytes: u64 = maps.iter().map(size).sum();
         assert!(bytes <= 50 << 20, "{bytes} bytes in {maps:#?}");
     }
     let flood = |own_port| {
