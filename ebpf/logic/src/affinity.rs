@@ -23,16 +23,15 @@ pub fn pick<T: Tables>(tables: &T, key: &SvcKey, picked: &mut Selected, client: 
     // A UDP flow may be a connection, as with QUIC, and stays with a terminating backend. With
     // other protocols, only the first packet of a connection gets here.
     let is_same_flow = last.known && !last.is_of_other_socket;
-    let count = if is_same_flow && key.proto == PROTO_UDP { listed(&picked.frontend) } else { usable(&picked.frontend) };
+    let count =
+        if is_same_flow && key.proto == PROTO_UDP { listed(&picked.frontend) } else { usable(&picked.frontend) };
     let timeout_s = picked.frontend.affinity_timeout_s;
     if timeout_s == 0 {
         return pick_near(tables, key, picked, &last, count);
     }
     let current = AffinityKey { client: *client, service: picked.frontend.service };
     let now_ns = tables.now_ns();
-    if !is_same_flow
-        && let Some(had) = tables.affinity(&current)
-    {
+    if !is_same_flow && let Some(had) = tables.affinity(&current) {
         let known = now_ns.saturating_sub(had.used_ns) <= u64::from(timeout_s) * NS_PER_S;
         last = Previous { known, addr: had.addr, port: had.port, row: had.row, ..last };
     }

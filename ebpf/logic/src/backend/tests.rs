@@ -160,7 +160,8 @@ fn choose<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc) -> Choice {
 }
 
 fn choose_sticky<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, last: (Ip, Be16), row: u32) -> Choice {
-    choose_near(tables, key, frontend, &Previous { known: true, addr: last.0, port: last.1, row, ..Previous::default() })
+    let last = Previous { known: true, addr: last.0, port: last.1, row, ..Previous::default() };
+    choose_near(tables, key, frontend, &last)
 }
 
 fn choose_near<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, last: &Previous) -> Choice {

@@ -275,7 +275,7 @@ fn sending_socket(skb: Skb, cx: &Context) -> [u16; 2] {
 }
 
 /// Records the socket of a tracked flow, and returns whether it replaces another (ADR 363).
-#[global]
+#[inline(always)]
 fn note_socket(skb: Skb, cx: &Context) -> bool {
     let socket = sending_socket(skb, cx);
     let replace = |last: &mut [u16; 2]| *last != socket && core::mem::replace(last, socket) != [0; 2];
