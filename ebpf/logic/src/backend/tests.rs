@@ -276,6 +276,18 @@ fn only_a_udp_flow_stays_with_a_terminating_backend() {
     }
 }
 
+#[test]
+fn sockets_that_share_a_flow_keep_an_active_backend_after_the_affinity_has_expired() {
+    let (host, client, active) = (host(7, 0, 50, 0), Ip::of_cookie(1), v4([10, 42, 0, 20]));
+    let frontend = Svc { affinity_timeout_s: 10, ..host.services.borrow()[&key(VIP, 80)] };
+    let flow = Previous { known: true, is_of_other_socket: true, addr: active, port: Be16::new(8080), row: 20 };
+    for _ in 0..10 {
+        host.now_ns.set(host.now_ns.get() + 15_000_000_000);
+        let choice = choose_for(&host, &SvcKey { proto: PROTO_UDP, ..key(VIP, 80) }, frontend, client, flow);
+        assert!(matches!(choice, Choice::Backend(picked) if picked.backend.addr == active), "{choice:?}");
+    }
+}
+
 proptest! {
     #[test]
     fn every_active_backend_gets_its_share(active in 1u32..40, base in 0u32..20, seed: u32) {

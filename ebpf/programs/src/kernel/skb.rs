@@ -6,7 +6,7 @@ use aya_ebpf::helpers::{
     bpf_skb_store_bytes,
 };
 use aya_ebpf::programs::TcContext;
-use skep_abi::PROTO_TCP;
+use skep_abi::{Be16, PROTO_TCP};
 use skep_logic::{ETH_LEN, IpHeader, Malformed, Packet, PacketMut};
 
 use crate::step::{Step, Stop};
@@ -100,11 +100,17 @@ impl Skb {
         self.ctx().set_mark(mark);
     }
 
-    /// The kernel's unique number for the sending socket; 0 if the packet was forwarded.
+    /// The kernel's unique number for the sending socket, if that is bound to `src_port`; otherwise
+    /// 0. A forwarded packet has no socket, and a tunnel's packet has that of its payload.
     #[inline(always)]
-    pub fn socket_cookie(self) -> u64 {
-        // SAFETY: the context is valid for the whole program.
-        unsafe { bpf_get_socket_cookie(self.0.cast()) }
+    pub fn socket_cookie(self, src_port: Be16) -> u64 {
+        // SAFETY: the context, and its socket if there is one, are valid for the whole program.
+        unsafe {
+            let socket = (&raw const (*self.0).__bindgen_anon_2.sk).read_volatile();
+            let is_bound =
+                !socket.is_null() && (&raw const (*socket).src_port).read_volatile() == src_port.get().into();
+            if is_bound { bpf_get_socket_cookie(self.0.cast()) } else { 0 }
+        }
     }
 
     /// Whether the host itself sends the packet, and does not forward it.

@@ -2,10 +2,11 @@
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::time::Duration;
 
 use skep_bpf::reconnect_udp_sockets;
 use skep_netmodel::{Backend, BackendState};
-use skep_netns::{Cluster, POD_PORT, Setup, ask, backend, datagrams_at};
+use skep_netns::{Cluster, MemberPod, POD_PORT, Setup, ask, backend, datagrams_at};
 use skep_testkit::Netns;
 
 use crate::per_packet::{PORT, serve, vip};
@@ -123,36 +124,69 @@ fn a_flow_stays_with_a_terminating_backend() {
     change(&cluster, &node.netns, &[(0, 1)]);
     let flows = connect();
     flows.iter().for_each(|(socket, to)| assert_eq!(served(socket, *to), old.name));
-    serve(&cluster, |family| {
-        let draining = Backend { state: BackendState::Terminating, ..backend(old.addresses[family], POD_PORT) };
-        vec![backend(new.addresses[family], POD_PORT), draining]
-    });
+    drain(&cluster, old, new, POD_PORT);
     flows.iter().for_each(|(socket, to)| assert_eq!(served(socket, *to), old.name));
     connect().iter().for_each(|(socket, to)| assert_eq!(served(socket, *to), new.name));
     change(&cluster, &node.netns, &[(1, 0)]);
     flows.iter().for_each(|(socket, to)| assert_eq!(served(socket, *to), new.name));
 }
 
+/// Lists `old` as terminating and `new` as active.
+fn drain(cluster: &Cluster, old: &MemberPod, new: &MemberPod, port: u16) {
+    serve(cluster, |family| {
+        let draining = Backend { state: BackendState::Terminating, ..backend(old.addresses[family], port) };
+        vec![backend(new.addresses[family], port), draining]
+    });
+}
+
 /// The kernel soon reuses a source port, while the flow of its last socket is still tracked.
 #[test]
 fn a_new_socket_on_the_port_of_an_old_flow_gets_an_active_backend() {
+    for netkit in [false, true] {
+        let cluster = Cluster::new(&Setup { pods: 2, netkit, ..Setup::default() });
+        let (client, old, new) = (&cluster.pod(0, 0).netns, cluster.pod(0, 1), cluster.pod(1, 0));
+        for family in 0..2 {
+            let open = |port| cluster.nodes[0].inside(|| datagrams_at(client, port, vip(family, 80)));
+            let served = |socket: &UdpSocket| ask(socket).unwrap().0;
+            serve(&cluster, |family| vec![backend(old.addresses[family], POD_PORT)]);
+            for port in [20_001, 20_002] {
+                assert_eq!(served(&open(port)), old.name);
+            }
+            let successor = open(20_002);
+            assert_eq!(served(&successor), old.name);
+            drain(&cluster, old, new, POD_PORT);
+            assert_eq!(served(&open(20_001)), new.name);
+            assert_eq!(served(&successor), old.name, "it took over the flow while the backend was active");
+        }
+    }
+}
+
+/// The packets of a kernel tunnel refer to the sockets that send through it.
+#[test]
+fn a_tunnel_in_a_pod_stays_with_a_terminating_backend() {
+    const VXLAN_PORT: u16 = 4789;
     let cluster = cluster();
     let (client, old, new) = (&cluster.pod(0, 0).netns, cluster.pod(0, 1), cluster.pod(1, 0));
+    let ip = |command: &str| client.ip(&command.split(' ').collect::<Vec<_>>()).unwrap();
     for family in 0..2 {
-        let open = |port| cluster.nodes[0].inside(|| datagrams_at(client, port, vip(family, 80)));
-        let served = |socket: &UdpSocket| ask(socket).unwrap().0;
-        serve(&cluster, |family| vec![backend(old.addresses[family], POD_PORT)]);
-        for port in [20_001, 20_002] {
-            assert_eq!(served(&open(port)), old.name);
-        }
-        let successor = open(20_002);
-        assert_eq!(served(&successor), old.name);
-        serve(&cluster, |family| {
-            let draining = Backend { state: BackendState::Terminating, ..backend(old.addresses[family], POD_PORT) };
-            vec![backend(new.addresses[family], POD_PORT), draining]
-        });
-        assert_eq!(served(&open(20_001)), new.name);
-        assert_eq!(served(&successor), old.name, "it took over the flow while the backend was active");
+        serve(&cluster, |family| vec![backend(old.addresses[family], VXLAN_PORT)]);
+        let server = old.netns.enter(|| UdpSocket::bind((old.addresses[family], VXLAN_PORT))).unwrap().unwrap();
+        server.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        let remote = vip(family, 80).ip();
+        ip(&format!("link add tunnel up arp off type vxlan id 1 remote {remote} dstport 80 srcport 20000 20001"));
+        ip("address add 198.51.100.1/24 dev tunnel");
+        let send_from_new_socket = |payload: &str| {
+            datagrams_at(client, 0, ([198, 51, 100, 2], 9).into()).send(payload.as_bytes()).unwrap();
+            let (mut frame, mut len) = ([0; 256], 0);
+            // The interface also sends multicast listener reports.
+            while !frame[..len].ends_with(payload.as_bytes()) {
+                len = server.recv(&mut frame).expect(payload);
+            }
+        };
+        send_from_new_socket("while active");
+        drain(&cluster, old, new, VXLAN_PORT);
+        send_from_new_socket("while terminating");
+        ip("link delete tunnel");
     }
 }
 
@@ -160,7 +194,7 @@ fn a_new_socket_on_the_port_of_an_old_flow_gets_an_active_backend() {
 fn other_sockets_to_a_removed_backend_stay() {
     let cluster = cluster();
     let (node, old) = (&cluster.nodes[0], cluster.pod(0, 0));
-    let other = |pods: &[&skep_netns::MemberPod]| {
+    let other = |pods: &[&MemberPod]| {
         let backends: Vec<_> = pods.iter().map(|pod| backend(pod.addresses[0], POD_PORT)).collect();
         let frontends = [skep_netns::cluster_ip([10, 96, 0, 11], 80)];
         let change = skep_netns::service("other", skep_netmodel::Protocol::Udp, &frontends, &backends);

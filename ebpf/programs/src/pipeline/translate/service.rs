@@ -270,7 +270,8 @@ fn previous(cx: &Context) -> Previous {
 /// The socket of a pod's datagram, in the form of [`skep_abi::CtRow::acks`]; 0 for other packets.
 #[inline(always)]
 fn sending_socket(skb: Skb, cx: &Context) -> [u16; 2] {
-    let cookie = if cx.ip.proto == PROTO_UDP && cx.is_from_pod() { skb.socket_cookie() } else { 0 };
+    let is_datagram = cx.ip.proto == PROTO_UDP && cx.is_from_pod();
+    let cookie = if is_datagram { skb.socket_cookie(cx.flow.tuple.src_port) } else { 0 };
     [cookie as u16, (cookie >> 16) as u16]
 }
 
