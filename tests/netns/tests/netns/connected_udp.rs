@@ -173,10 +173,12 @@ fn a_tunnel_in_a_pod_stays_with_a_terminating_backend() {
         let server = old.netns.enter(|| UdpSocket::bind((old.addresses[family], VXLAN_PORT))).unwrap().unwrap();
         server.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         let remote = vip(family, 80).ip();
-        ip(&format!("link add tunnel up arp off type vxlan id 1 remote {remote} dstport 80 srcport 20000 20001"));
+        ip(&format!("link add tunnel up arp off type vxlan id 1 remote {remote} dstport 80"));
         ip("address add 198.51.100.1/24 dev tunnel");
         let send_from_new_socket = |payload: &str| {
-            datagrams_at(client, 0, ([198, 51, 100, 2], 9).into()).send(payload.as_bytes()).unwrap();
+            // The outer source port follows from the flow hash, which `connect` would make random.
+            let socket = client.enter(|| UdpSocket::bind("198.51.100.1:9")).unwrap().unwrap();
+            socket.send_to(payload.as_bytes(), "198.51.100.2:9").unwrap();
             let (mut frame, mut len) = ([0; 256], 0);
             // The interface also sends multicast listener reports.
             while !frame[..len].ends_with(payload.as_bytes()) {
