@@ -85,7 +85,8 @@ fn top_steps_from_a_service_to_its_map_entries() -> Result<()> {
     let top = Terminal::open(&test, &test.cluster.skep_net_command(&["top", "-n", "e2e-terminal"]))?;
     top.expect(&[], &["Traffic by service"])?;
     top.expect(&["2"], &["Traffic by workload", "e2e-terminal/client", "KiB"])?;
-    top.expect(&["1", "/", SERVICE, "Enter"], &["Traffic by service", "row 1 of 1", "KiB"])?;
+    // The unfiltered screen also has one row. The search reloads it, and Enter needs a loaded row.
+    top.expect(&["1", "/", SERVICE, "Enter"], &["Traffic by service", "with /e2e-terminal/web: row 1 of 1", "KiB"])?;
     top.expect(&["Enter"], &["Map SVC of e2e-terminal/web", "key port 0050 80", "value active 01000000 1"])?;
     top.expect(&["c"], &["e2e-terminal/client e2e-terminal/web", ":8080"])?;
     top.expect(&["p"], &["Map POLICY", "run=client", "only-client"])?;
@@ -101,7 +102,7 @@ fn top_steps_from_a_service_to_its_map_entries() -> Result<()> {
         r#"{"spec":{"ports":[{"port":80,"targetPort":8081}]}}"#,
     ])?;
     top.expect(&[], &["row 1 of 1", "value port 1f91 8081"])?;
-    top.expect(&["6", "/POLICY_STATE", "Enter"], &["Maps", "row 1 of 1"])?;
+    top.expect(&["6", "/POLICY_STATE", "Enter"], &["Maps", "with /POLICY_STATE: row 1 of 1"])?;
     top.expect(&["Enter"], &["value seed 00000000 hidden"])?;
     top.expect_exit(&["q"], 0)?;
 
