@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 use skep_bpf::{EndpointRow, Inspector};
-use skep_netns::{CLIENT, Try};
+use skep_netns::{CLIENT, Try, World, write_sysctl};
 
 use super::{NAMESPACES, PODS, Stage};
 
@@ -81,6 +81,17 @@ impl Draw {
     }
 }
 
+/// A stage without IPv6, whose timers would send router solicitations. On Linux 6.1, a real packet
+/// can interrupt a test run, and overwrite its per-CPU context.
+fn silent_stage() -> Stage {
+    let stage = Stage::new();
+    let World { pods, node, client, .. } = &stage.world;
+    for netns in pods.iter().map(|pod| &pod.netns).chain([node, client]) {
+        write_sysctl(netns, "net/ipv6/conf/all/disable_ipv6", "1").unwrap();
+    }
+    stage
+}
+
 /// Replaces all labels and policies in the model.
 fn draw(stage: &mut Stage, seed: u64) {
     let draw = &mut Draw(StdRng::seed_from_u64(seed));
@@ -125,7 +136,7 @@ fn passes(kernel: &Inspector, endpoints: &[EndpointRow], one: &Try, port: u16) -
 #[test]
 fn verdicts_are_those_of_the_reference() {
     let sets = std::env::var("SKEP_POLICY_SETS").map_or(100, |text| text.parse().unwrap());
-    let mut stage = Stage::new();
+    let mut stage = silent_stage();
     let (kernel, tries, mut allowed) = (stage.world.datapath().inspect(), tries(&stage), 0);
     let endpoints = kernel.endpoints().unwrap();
     for seed in 0..sets {
@@ -144,7 +155,7 @@ fn verdicts_are_those_of_the_reference() {
 
 #[test]
 fn an_update_changes_no_verdict_that_both_states_share() {
-    let mut stage = Stage::new();
+    let mut stage = silent_stage();
     let (kernel, tries) = (stage.world.datapath().inspect(), tries(&stage));
     let (endpoints, mut ports) = (kernel.endpoints().unwrap(), (1_024..u16::MAX).cycle());
     // It changes no verdict, and keeps the endpoints' flags, which are not versioned.
