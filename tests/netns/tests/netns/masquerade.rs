@@ -231,12 +231,15 @@ fn a_protocol_without_ports_has_one_client_for_each_peer_and_the_host_comes_firs
                     assert!(seen.ip() == from && buffer[..len].ends_with(&payload), "{protocol} from {seen}");
                 }
             };
-            let drops = |client: &UdpSocket| moved(node, Metric::DropNatPorts, || client.send_to(&[7; 32], (to, 0))).1;
+            let assert_refused = |client: &UdpSocket| {
+                client.connect((to, 0)).unwrap();
+                assert_dropped(node, Metric::DropNatPorts, client);
+            };
             exchange(&first, 32);
             exchange(&first, 3_000);
-            assert_eq!(drops(&second), 1);
+            assert_refused(&second);
             exchange(&host, 32);
-            assert_eq!(drops(&first), 1);
+            assert_refused(&first);
         }
     }
 }

@@ -10,7 +10,7 @@ use skep_netmodel::RoutingMode::{self, Native, Vxlan};
 use skep_netmodel::{Backend, Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
 use skep_netns::{
     Cluster, Member, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, assert_dropped, backend, call_at, call_often,
-    datagrams_at, moved, node_port, service, there_and_back,
+    datagrams_at, node_port, service, there_and_back,
 };
 
 const PORT: u16 = 30_080;
@@ -152,11 +152,11 @@ fn source_ranges_restrict_only_the_load_balancer_address() {
                 call_at(&cluster.outside, place).unwrap();
             }
             let socket = datagrams_at(&cluster.outside, 0, balancer);
-            let (sent, dropped) = moved(node, Metric::DropSource, || socket.send(b"who"));
-            sent.unwrap();
-            assert_eq!(dropped, u64::from(!reached), "{balancer}");
             if reached {
+                ask(&socket).unwrap();
                 call_at(&cluster.outside, balancer).unwrap();
+            } else {
+                assert_dropped(node, Metric::DropSource, &socket);
             }
         }
     }

@@ -143,19 +143,18 @@ fn a_pod_sends_only_from_its_own_addresses() {
         let nodad = if from.is_ipv4() { &[][..] } else { &["nodad"][..] };
         pod.netns.ip(&[&["addr", "add", &text, "dev", "eth0"], nodad].concat()).unwrap();
         let socket = pod.netns.enter(|| std::net::UdpSocket::bind((from, 0)).unwrap()).unwrap();
-        let (sent, dropped) = moved(node, Metric::DropSpoofed, || socket.send_to(b"who", (to, POD_PORT)));
-        sent.unwrap();
+        socket.connect((to, POD_PORT)).unwrap();
+        assert_dropped(node, Metric::DropSpoofed, &socket);
         pod.netns.ip(&["addr", "del", &text, "dev", "eth0"]).unwrap();
-        dropped
     };
     let neighbour = cluster.pod(0, 1).addresses;
     for to in [neighbour, cluster.pod(1, 0).addresses, node.spec.addresses.clone().try_into().unwrap()] {
-        assert_eq!(spoof("10.42.1.77".parse().unwrap(), to[0]), 1);
-        assert_eq!(spoof("192.0.2.1".parse().unwrap(), to[0]), 1);
-        assert_eq!(spoof("fd00:42:1::77".parse().unwrap(), to[1]), 1);
+        spoof("10.42.1.77".parse().unwrap(), to[0]);
+        spoof("192.0.2.1".parse().unwrap(), to[0]);
+        spoof("fd00:42:1::77".parse().unwrap(), to[1]);
     }
     // A pod must not use the address of its neighbour.
-    assert_eq!(spoof(neighbour[0], cluster.pod(1, 0).addresses[0]), 1);
+    spoof(neighbour[0], cluster.pod(1, 0).addresses[0]);
     let socket = datagrams(&pod.netns, 0, neighbour[0]);
     ask(&socket).unwrap();
     // The right IP address with another MAC address. The change clears the interface's neighbours.

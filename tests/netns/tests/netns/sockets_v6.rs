@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use skep_abi::Metric;
 use skep_netmodel::{Backend, Protocol};
-use skep_netns::{Cluster, POD_PORT, Setup, backend, call_at, cluster_ip, datagrams_at, moved, node_port, service};
+use skep_netns::{Cluster, POD_PORT, Setup, backend, call_at, cluster_ip, datagrams_at, node_port, service};
+use skep_testkit::wait_until;
 
 const VIP: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0xfd00, 0x96, 0, 0, 0, 0, 0, 0x10)), 80);
 const PORT: u16 = 30_080;
@@ -92,17 +93,17 @@ fn without_a_backend_and_at_other_ports_it_is_refused_at_once() {
     let node = &cluster.nodes[0];
     let other = SocketAddr::new(VIP.ip(), 81);
     for (to, metric) in [(VIP, Metric::DropNoBackend), (other, Metric::Rejected)] {
-        let ((), refused) = moved(node, metric, || {
-            node.inside(|| {
-                for (from, error) in
-                    [(&cluster.pod(0, 0).netns, None), (&*node.netns, Some(ErrorKind::ConnectionRefused))]
-                {
-                    assert_eq!(call_at(from, to).unwrap_err().kind(), ErrorKind::ConnectionRefused);
-                    let socket = from.enter(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).unwrap()).unwrap();
-                    assert_eq!(socket.send_to(b"who", to).err().map(|error| error.kind()), error);
-                }
-            });
+        let before = node.counter(metric);
+        node.inside(|| {
+            for (from, error) in [(&cluster.pod(0, 0).netns, None), (&*node.netns, Some(ErrorKind::ConnectionRefused))]
+            {
+                assert_eq!(call_at(from, to).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+                let socket = from.enter(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).unwrap()).unwrap();
+                assert_eq!(socket.send_to(b"who", to).err().map(|error| error.kind()), error);
+            }
         });
-        assert_eq!(refused, 4);
+        // The pod's datagram may be counted after `send_to` has returned.
+        wait_until("the refusals", Duration::from_secs(10), || Ok(node.counter(metric) - before >= 4)).unwrap();
+        assert_eq!(node.counter(metric) - before, 4);
     }
 }
